@@ -156,7 +156,7 @@ async def _serve(world: World, config: MemberConfig, player: Callable[[], Player
                 if running is not None:
                     running.console.player = player
                     _tell_addresses(world, running)
-                    with watch_standstill(world.probe, running.node.disk_watch.is_writing):
+                    with watch_standstill(world.probe):
                         await trio.sleep_forever()
     except BaseExceptionGroup as group:
         raise only_leaf(group) from None

@@ -115,16 +115,6 @@ class Listener(Protocol):
 
 
 class Network(Protocol):
-    def rounds(self, begin: Callable[[], None], end: Callable[[], None]) -> AbstractContextManager[None]:
-        """While the body runs, call ``begin`` before connections are heard, and ``end`` after all that had
-        something to say: who works on what they ask does it then, in one go. Neither may raise.
-
-        Nobody is called where each connection is heard by itself.
-        """
-
-    def cut(self) -> None:
-        """Close every connection and listener at once: what this member knows must not be heard any more."""
-
     async def listen(self, host: str, port: int, *, backlog: int = 4096) -> Listener:
         """Bind and listen; ``OSError`` with EADDRINUSE when the port is taken."""
 
@@ -166,16 +156,6 @@ class DiskFile(Protocol):
 
     async def sync(self) -> None:
         """fdatasync in a thread (a scheduled event in the simulator): what was written is durable."""
-
-    def sync_now(self) -> None:
-        """fdatasync in place: blocks the loop, saves the thread's round trip. Only when nobody waits."""
-
-    def begin_sync(self) -> Callable[[], None]:
-        """As ``sync_now``, but the caller works on meanwhile: what is returned blocks until it is done.
-
-        It must be called before the next checkpoint and the next sync of this disk, and nothing may leave the
-        member before. Either call raises what ``sync_now`` would.
-        """
 
     async def persist(self, offset: int, data: bytes) -> None:
         """``write_at`` and ``sync`` as one job in a thread."""

@@ -313,19 +313,6 @@ class Endpoint(Hearing):
         finally:
             self._receiving = False
 
-    async def hear(self, take: Callable[[bytes], bool], *, urgent: bool = False) -> None:
-        def take_in_a_round(data: bytes) -> bool:
-            for begin, _ in workers:
-                begin()
-            try:
-                return take(data)
-            finally:
-                for _, end in workers:
-                    end()
-
-        workers = self.process.workers
-        await super().hear(take_in_a_round, urgent=urgent)
-
     def close_sending(self) -> None:
         self._may_send()
         self._sending_closed = True

@@ -268,27 +268,6 @@ class SimDisk:
             process.check()
         self.block(partial(self._complete, inode, inode.written))
 
-    def begin_sync(self, inode: Inode, process: Process) -> Callable[[], None]:
-        """As ``sync_in_place``, but an error shows only when the program waits: when it calls the result.
-
-        What it does before happens after the sync, and it must not speak of it. If the sync has failed it
-        never may, and what it has written last may be gone.
-        """
-        begun = self.program_now()
-        try:
-            self.sync_in_place(inode, process)
-        except OSError as problem:
-            self.host.stall(self.sync_delay())
-            process.hush()
-            return partial(self._fail_late, inode, begun, problem)
-        process.hush()
-        return process.speak
-
-    def _fail_late(self, inode: Inode, begun: int, problem: OSError) -> None:
-        self.host.count("disk.late-error")
-        self._give_up(inode, begun)
-        raise problem
-
     def _give_up(self, inode: Inode, begun: int) -> None:
         """A sync that began then has failed."""
         inode.give_up(begun, seen=self.rng.random() < 0.5)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import posixpath
-from collections.abc import Callable
 
 from tercet.core.errors import Corruption
 
@@ -78,14 +77,6 @@ class _File:
         self._operation()
         await self._disk.sync(self._inode, self._process)
         self._process.check()
-
-    def sync_now(self) -> None:
-        self._operation()
-        self._disk.sync_in_place(self._inode, self._process)
-
-    def begin_sync(self) -> Callable[[], None]:
-        self._operation()
-        return self._disk.begin_sync(self._inode, self._process)
 
     async def persist(self, offset: int, data: bytes) -> None:
         self.write_at(offset, data)

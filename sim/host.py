@@ -181,11 +181,9 @@ class Process:
         self.locks: dict[str, object] = {}
         #: Where its tasks wait now: they must all learn of its death, shielded ones, too.
         self.waiting: dict[Waiter, None] = {}
-        #: What is called before and after a connection hears something: see ``net.world.Network.rounds``.
-        self.workers: list[tuple[Callable[[], None], Callable[[], None]]] = []
         self._handles = 0
-        #: What it does while its disk works, to be told when that is done; None: it waits for nothing.
-        self.untold: list[Callable[[], None]] | None = None
+        #: The task that owns this process's Raft core; None until a core starts.
+        self.core_task: trio.lowlevel.Task | None = None
 
     def die(self) -> None:
         """Make every handle inert and wake whoever waits with ``ProcessDied``."""
@@ -211,20 +209,8 @@ class Process:
         if not self.alive:
             raise ProcessDied(host.name)
 
-    def hush(self) -> None:
-        """Refuse what would leave the program until ``speak``: its disk has not confirmed what it knows."""
-        self.untold = []
-
-    def speak(self) -> None:
-        """The disk has confirmed all that the program has done meanwhile."""
-        told, self.untold = self.untold, None
-        for tell in told or ():
-            tell()
-
     def network_operation(self) -> None:
         """To be called before every operation on the network."""
-        if self.untold is not None:
-            raise AssertionError(f"{self.host.name} speaks of what its disk has not confirmed")
         host = self.host
         host.network_operations += 1
         if host._armed:

@@ -9,8 +9,7 @@ from __future__ import annotations
 import errno
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from zlib import crc32
 
 import trio
@@ -19,7 +18,6 @@ from .connection import GIVE_UP, Endpoint, connected_pair
 from .engine import SECOND, Engine
 from .host import Host, Process, Waiter
 from .link import Link
-from .seeds import stream
 
 __all__ = ["NetworkPort", "SimListener", "SimNetwork"]
 
@@ -249,25 +247,6 @@ class NetworkPort:
     def __init__(self, process: Process, network: SimNetwork) -> None:
         self._process = process
         self._network = network
-
-    @contextmanager
-    def rounds(self, begin: Callable[[], None], end: Callable[[], None]) -> Iterator[None]:
-        """What a connection hears at once is a round, for half of the programs; the others have none."""
-        host, workers = self._process.host, self._process.workers
-        if stream(host.engine.seed, "rounds", f"{host.name}/{self._process.number}").random() < 0.5:
-            workers = []
-        worker = begin, end
-        workers.append(worker)
-        try:
-            yield
-        finally:
-            workers.remove(worker)
-
-    def cut(self) -> None:
-        self._process.untold = None  # whoever still listens: nobody is left to hear it
-        for socket in list(self._process.sockets.values()):
-            if isinstance(socket, Endpoint | SimListener):
-                socket.close()
 
     async def listen(self, host: str, port: int, *, backlog: int = 1024) -> SimListener:
         await trio.lowlevel.checkpoint()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Final
+
+import trio
 
 from .engine import SECOND
 from .host import LogLine, Process
@@ -40,13 +41,14 @@ class SimProbe:
         return self._step and self._tell_step
 
     def _tell_step(self, event: object, effects: object, state: object) -> None:
-        """What the disk has not confirmed counts when it has, and never if it fails."""
+        """Record a step of the core, after checking that the task that started the core took it."""
         assert self._step is not None
-        untold = self._process.untold
-        if untold is None:
-            self._step(event, effects, state)
-        else:
-            untold.append(partial(self._step, event, effects, state))
+        process, task = self._process, trio.lowlevel.current_task()
+        if event is None:
+            process.core_task = task
+        elif task is not process.core_task:
+            raise AssertionError(f"{process.host.name} stepped its Raft core from a second task, {task.name}")
+        self._step(event, effects, state)
 
     @property
     def lines(self) -> Sequence[LogLine]:

@@ -51,7 +51,6 @@ SITUATIONS: Final[Mapping[str, str]] = MappingProxyType({
 #: What faults have really done, counted where they did it.
 EFFECTS: Final[Mapping[str, str]] = MappingProxyType({
     "disk.error": "a read, write or sync failed",
-    "disk.late-error": "a sync failed after the member had gone on as if it was done",
     "disk.full": "a write found no space",
     "disk.misread": "a read returned a wrong bit",
     "disk.torn": "a power cut left a part of the last write",

@@ -25,7 +25,6 @@ NOT_DRIVERS = {
     "net/real/from_asyncio.py",
     "net/real/quiet.py",
     "net/real/refused.py",
-    "net/real/ring.py",
     "net/real/threads.py",
     "net/real/standstill.py",
     "net/real/watchdog.py",

@@ -42,17 +42,16 @@ class LocalClient(Client):
 
     def __init__(
         self, world: World, methods: Methods, endpoints: Sequence[str], *, request_timeout: float,
-        login: tuple[str, str] | None = None, is_silenced: Callable[[], bool] = bool,
+        login: tuple[str, str] | None = None,
     ) -> None:  # fmt: skip
         super().__init__(world, endpoints, request_timeout=request_timeout, login=login)
-        self._is_silenced = is_silenced
         self._methods = methods
 
     async def connection(self) -> Calls:
         """Where the next calls go; never waits."""
         if self._current is None or not self._current.usable:
             assert self._nursery is not None, "the client must be entered first"
-            self._current = LocalCalls(self.world, self._methods, self._nursery, self._is_silenced)
+            self._current = LocalCalls(self.world, self._methods, self._nursery)
         return self._current
 
 
@@ -61,11 +60,8 @@ class LocalCalls(Calls):
 
     is_behind = False  # who asks reads its answers at once
 
-    def __init__(
-        self, world: World, methods: Methods, nursery: trio.Nursery, is_silenced: Callable[[], bool]
-    ) -> None:
+    def __init__(self, world: World, methods: Methods, nursery: trio.Nursery) -> None:
         super().__init__(world.clock)
-        self._is_silenced = is_silenced
         self._methods = methods
         self._nursery = nursery
 
@@ -97,8 +93,6 @@ class LocalCalls(Calls):
 
     def repay(self, call: Call) -> None:
         """Somebody has taken a message: there is room for another one."""
-        if self._is_silenced():
-            raise ConnectionLost("the member has stopped before its disk had this")
         if isinstance(call, StreamingCall):
             call.room.unpark_all()
 

@@ -108,7 +108,6 @@ async def member(
             client = LocalClient(
                 own.world, running.methods, own.config.advertise_client_urls,
                 request_timeout=timeout, login=(user, password) if user else None,
-                is_silenced=lambda: running.node.silenced,
             )  # fmt: skip
             async with Database(client) as db:
                 try:

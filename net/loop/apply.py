@@ -30,8 +30,7 @@ CHUNK_EVENTS: Final = 2048
 #: ... or carried out so many calls to machines of users, several in an entry.
 CHUNK_CALLS: Final = 2048
 
-#: Takes what became of a proposal. The disk may still work on the entry: what it says to others must wait for
-#: the end of the turn, as do answers that are given through ``CoreLoop.saying`` or flushed.
+#: Receives the result of a proposal. An ``Outcome`` means that the entry is committed and durable here.
 Done: TypeAlias = Callable[[Outcome | RpcError], None]
 Subscriber: TypeAlias = Callable[[Sequence[Any], int], None]
 #: Gets events, and whether they were in the log at the start: then their time is not now.

@@ -1,14 +1,15 @@
-"""One task owns one Raft core: it drains its mailbox, steps the core, and does what the effects owe.
+"""The Raft driver: one task owns one Raft core, steps it with queued events, and executes its effects.
 
-Everything that happens to a member arrives here as a plain call that queues and returns: ticks, peers'
-messages, clients' proposals and reads, finished disk writes. The loop takes all that is queued as one
-turn: it steps each event, gathers the effects, and then, in the order of duty, sends what may leave now,
-starts the write of what must be durable (the loop goes on meanwhile; the finished write comes back as an
-event), applies what is committed, answers, and flushes the dirty client connections once. The more that
-waits, the more one turn, one frame, one sync and one flush carry.
+Only the task in ``CoreLoop.run`` steps the core. Other tasks queue events and wake it: ticks, peer messages,
+client proposals and reads, completed disk writes. Each iteration steps all queued events and collects their
+effects. It then sends the messages that need no fsync, starts the next WAL write, applies committed entries,
+responds, and flushes each client connection once. Under load, one frame, fsync and flush carry many requests.
 
-An unexpected exception ends ``run`` and with it the member: a node that guesses is worse than one that
-is down. Ticks that were missed (a paused process) are not made up for, but by a leader with leases.
+The loop never waits for the disk. The core receives ``Persisted`` only after fsync has returned, and it hands
+out an entry to apply only once the entry is both committed and durable on this member.
+
+An unexpected exception ends ``run`` and stops the member. Missed ticks (a paused process) are dropped, except
+on a leader that serves lease reads.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-import outcome
 import trio
 
 from tercet.core import raft, rpc_errors
@@ -51,12 +51,11 @@ from .apply import Applier
 from .disk_watch import DiskWatch
 from .installing import Installing
 from .notices import Notices
-from .parking import NOTHING, Bed
-from .persist import FEW, Durable, LogStorage, Persister
+from .parking import Bed
+from .persist import Durable, LogStorage, Persister
 from .ports import Outbox, Snapshots
 from .proposing import Proposing
 from .reads import Reads
-from .saying import Saying
 
 __all__ = ["CoreLoop", "Limits"]
 
@@ -118,8 +117,6 @@ class CoreLoop:
         self.led_when_removed = False
         #: Called in the node's task when the machine's members have changed.
         self.on_members: list[Callable[[], None]] = []
-        #: What answers over HTTP/1.1 go through.
-        self.saying = Saying()
         #: Writes the dirty client connections; set once the front door is there.
         self.flush: Callable[[], None] = _nothing
         #: Called in the node's task when entries have been applied.
@@ -140,7 +137,7 @@ class CoreLoop:
         self._reads = Reads(incarnation << 40)
         self._sequence = incarnation << 40
         self._proposing = Proposing(member_id, self._applier, limits.propose_bytes)
-        self._persister = Persister(storage, world.clock, self._on_durable)
+        self._persister = Persister(storage, self._on_durable)
         self.disk_watch = DiskWatch(world.probe, self._persister, tick_seconds)
         self._installing = Installing(world.clock, self._persister)
         self._now = world.clock.monotonic()
@@ -149,8 +146,6 @@ class CoreLoop:
         self._last_leader = 0  # the newest one known, even when it is lost
         self._leader_replaced_at = float("-inf")  # when another leader followed it
         self._stopped = False
-        #: It may say no more, not even in this program: what it knows may not be on its disk.
-        self.silenced = False
         self._lease = state.config.read_only_lease
         self._ticked_until = self._now  # what the newest tick stands for, or earlier
         self._bed = Bed()
@@ -202,8 +197,7 @@ class CoreLoop:
                 nursery.start_soon(self._persister.run)
                 nursery.start_soon(self._ticks)
                 nursery.start_soon(self._installing.run, self._install)
-                with self._world.net.rounds(self._bed.shut, self._heard):
-                    await self._loop()
+                await self._loop()
         finally:
             self._stopped, self._room = True, -1
             self._applier.fail_all(rpc_errors.STOPPED)
@@ -219,25 +213,8 @@ class CoreLoop:
             else:
                 await trio.lowlevel.checkpoint()
             self._turn()
-            self._count_turn()
-
-    def _count_turn(self) -> None:
-        if self._notices:
-            self._outbox.send(self._notices.turned())
-
-    def _heard(self) -> None:
-        """Do what a round of connections has brought, if the loop sleeps: that spares waking it."""
-        bed = self._bed
-        result: outcome.Outcome[None] = NOTHING
-        if bed.shut_in is not None and not self._idle():
-            try:
-                self._turn()
-                self._count_turn()
-            except BaseException as problem:  # the member's, not of who hears
-                result = outcome.Error(problem)
-        bed.open()  # not before: who was answered may have asked again, and woken the loop without the error
-        if result is not NOTHING or not self._idle():
-            bed.wake(result)
+            if self._notices:
+                self._outbox.send(self._notices.turned())
 
     def _hurry_up(self) -> bool:
         """Once all that was committed before the start is applied: a sole voter campaigns now."""
@@ -304,19 +281,10 @@ class CoreLoop:
         self._discharge()
 
     def _discharge(self) -> None:
-        """Do what the gathered effects owe, in the order of duty.
-
-        What is said leaves after what it needs is durable, and before anything else is done.
-        """
-        persister = self._persister
-        while True:
-            if self._send:
-                self._send_now()
-            self.saying.release()
-            if not (persister.may_sync_in_place() and self._few_wait()):
-                break
-            self._write_in_place()
-        persister.start()
+        """Execute the collected effects: send, start the WAL write, apply, release reads, flush."""
+        if self._send:
+            self._send_now()
+        self._persister.start()
         applier = self._applier
         if applier.has_work:
             self._apply()
@@ -331,30 +299,9 @@ class CoreLoop:
         if self._soft_state is not None:
             self._tell_soft_state()
         self._reads.release(applier.applied_index)
-        self.saying.release()
         self.flush()
 
-    def _write_in_place(self) -> None:
-        """Write what is owed, and go on as if it were durable while the disk works; then wait for the disk.
-
-        Nobody hears of it before. If the disk fails nobody ever will: the member falls silent and ends.
-        """
-        before = self._state
-        try:
-            batch, wait = self._persister.write_in_place()
-            self._finish_batch(batch)
-            if self._applier.has_work and not self._send:  # nobody waits for an acknowledgement meanwhile
-                self._apply()
-            wait()
-        except BaseException:
-            self._state = before  # the keeper must not believe it either
-            self._stopped, self._room, self.silenced = True, -1, True
-            self.saying.forget()
-            self._world.net.cut()
-            raise
-
     def _apply(self) -> None:
-        self.saying.hold()
         began = self._world.clock.monotonic()
         entries = self._applier.apply_chunk()
         self._world.probe.point("loop.applied")
@@ -376,16 +323,6 @@ class CoreLoop:
             "warn", "apply request took too long", took=f"{took * 1000:.3f}ms", entries=entries,
             expected_duration=f"{self.limits.slow_apply_seconds * 1000:g}ms",
         )  # fmt: skip
-
-    def _few_wait(self) -> bool:
-        """A sync in place delays so few that a thread would cost them more."""
-        return (
-            self._persister.owes_little
-            and len(self._applier.waiters) + self._reads.readers <= FEW
-            and not self._inbox
-            and not self._proposing.entries
-            and not self._events
-        )
 
     def _step(self, event: Event) -> None:
         transition = raft.step(self._state, event)
@@ -482,14 +419,10 @@ class CoreLoop:
     def _take_durable(self) -> None:
         finished, self._durable = self._durable, []
         for batch in finished:
-            self._finish_batch(batch)
-
-    def _finish_batch(self, batch: Durable) -> None:
-        if batch.messages:
             self._send += batch.messages
-        if batch.entries:
-            last = batch.entries[-1]
-            self._step(Persisted(last.index, last.term, batch.term))
+            if batch.entries:
+                last = batch.entries[-1]
+                self._step(Persisted(last.index, last.term, batch.term))
 
     # Time, roles.
 
@@ -507,10 +440,7 @@ class CoreLoop:
             self._tick_due = True
             if self.disk_watch.tick() and self.role == Role.LEADER:
                 self.happen(TransferLeader(0))
-            if self._bed.task is not None:  # nothing else waits: a turn from here spares waking the loop
-                self._turn()
-                if not self._idle():
-                    self._bed.wake()
+            self._bed.wake()
 
     def _tick_by_clock(self) -> None:
         """A lease is counted in ticks: all whose time has come have to be there before a turn's reads.

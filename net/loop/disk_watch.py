@@ -32,10 +32,6 @@ class DiskWatch:
         #: For how many seconds the disk has owed the confirmation of one write.
         self.silence = 0.0
 
-    def is_writing(self) -> bool:
-        """Whether the disk owes a confirmation; may be asked in any thread."""
-        return self._persister.writing is not None
-
     @property
     def complaint(self) -> str:
         """What is wrong with the disk; "" when nothing is."""

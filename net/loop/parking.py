@@ -40,31 +40,19 @@ NOTHING: Final = _Nothing()
 
 
 class Bed:
-    """Where one task sleeps. ``task`` is that task; None: nobody sleeps, and ``wake`` does nothing.
+    """A wait point for one task. ``task`` is the waiting task; if it is None, ``wake`` does nothing."""
 
-    Between ``shut`` and ``open`` the task is ``shut_in`` instead.
-    """
-
-    __slots__ = ("shut_in", "task")
+    __slots__ = ("task",)
 
     def __init__(self) -> None:
         self.task: trio.lowlevel.Task | None = None
-        self.shut_in: trio.lowlevel.Task | None = None
-
-    def shut(self) -> None:
-        """Let nobody wake the task before ``open``, which must follow without an await."""
-        self.shut_in, self.task = self.task, None
-
-    def open(self) -> None:
-        """Whoever slept here before ``shut`` can be woken again."""
-        self.task, self.shut_in = self.shut_in, None
 
     @trio.lowlevel.enable_ki_protection
-    def wake(self, result: outcome.Outcome[None] = NOTHING) -> None:
-        """Let the sleeping task go on, if there is one; an ``outcome.Error`` is raised there."""
+    def wake(self) -> None:
+        """Wake the waiting task, if there is one."""
         task, self.task = self.task, None
         if task is not None:
-            trio.lowlevel.reschedule(task, result)
+            trio.lowlevel.reschedule(task, NOTHING)
 
     @trio.lowlevel.enable_ki_protection
     async def sleep(self) -> None:
@@ -73,7 +61,7 @@ class Bed:
         self.task = trio.lowlevel.current_task()
 
         def abort(_: object) -> trio.lowlevel.Abort:
-            self.task = self.shut_in = None
+            self.task = None
             return trio.lowlevel.Abort.SUCCEEDED
 
         await trio.lowlevel.wait_task_rescheduled(abort)

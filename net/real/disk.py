@@ -9,12 +9,12 @@ import errno
 import fcntl
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
 from .refused import locked
-from .ring import SyncRing
 from .threads import DiskThreads
 
 if TYPE_CHECKING:
@@ -26,13 +26,12 @@ __all__ = ["RealDisk", "RealFile", "RealLock"]
 class RealFile:
     """A file written at explicit offsets; see ``net.world.DiskFile``."""
 
-    __slots__ = ("_close_later", "_descriptor", "_jobs", "_path", "_ring", "_threads")
+    __slots__ = ("_close_later", "_descriptor", "_jobs", "_path", "_threads")
 
-    def __init__(self, path: str, descriptor: int, threads: DiskThreads, ring: SyncRing) -> None:
+    def __init__(self, path: str, descriptor: int, threads: DiskThreads) -> None:
         self._path = path
         self._descriptor = descriptor
         self._threads = threads
-        self._ring = ring
         self._jobs = 0  # threads that use the descriptor now
         self._close_later = False
 
@@ -66,13 +65,7 @@ class RealFile:
                 os.ftruncate(self._open(), size)
 
     async def sync(self) -> None:
-        await self._job(self.sync_now)
-
-    def sync_now(self) -> None:
-        os.fdatasync(self._open())
-
-    def begin_sync(self) -> Callable[[], None]:
-        return self._ring.begin(self._open())
+        await self._job(partial(os.fdatasync, self._open()))
 
     async def persist(self, offset: int, data: bytes) -> None:
         def work() -> None:
@@ -117,12 +110,6 @@ class _CarelessFile(RealFile):
         self._open()
         await trio.lowlevel.checkpoint()
 
-    def sync_now(self) -> None:
-        self._open()
-
-    def begin_sync(self) -> Callable[[], None]:
-        return self.sync_now
-
     async def persist(self, offset: int, data: bytes) -> None:
         self.write_at(offset, data)
         await trio.lowlevel.checkpoint()
@@ -162,7 +149,6 @@ class RealDisk:
     def __init__(self, threads: int = 4, *, durable: bool = True) -> None:
         self._file_class = RealFile if durable else _CarelessFile
         self._threads = DiskThreads(threads)
-        self._ring = SyncRing()
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
@@ -196,7 +182,7 @@ class RealDisk:
 
     def open(self, path: str, *, create: bool = False) -> RealFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        return self._file_class(path, os.open(path, flags, 0o600), self._threads, self._ring)
+        return self._file_class(path, os.open(path, flags, 0o600), self._threads)
 
     def open_backend(self, path: str) -> RealBackend:
         from .backend import RealBackend  # who only reads and writes files need not load it

@@ -1,12 +1,11 @@
-"""One task hears all connections that wait for their next request.
+"""Poll all idle connections from one task (epoll) and pass received bytes to callbacks.
 
-Where each waits by itself a request costs a task to be woken, a wait to be registered and a receive in vain:
-as much again as the request. Here the kernel keeps one list of the sockets (epoll) and one task looks at it,
-so that requests that arrive together are served in one round, and proposed and synced together at its end,
-in place: to wake the member's loop for it would take a twentieth of a group of puts.
+This avoids one task wake-up per request and lets requests that arrive together share an fsync. Callbacks only
+queue work for the Raft task. Peer connections are urgent: they have a separate poller, so that a heartbeat
+does not wait behind thousands of clients.
 
-Whoever has just been served waits for all others, so a message of a member would wait for as long as some
-thousand clients need. Urgent connections have such a task of their own.
+The polling task runs in a nursery that one of the callers of ``hear`` opens. When that caller returns, the
+longest-waiting caller takes over; epoll is level-triggered, so no data is missed in between.
 """
 
 from __future__ import annotations
@@ -14,14 +13,13 @@ from __future__ import annotations
 import select
 import socket
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 import outcome
 import trio
 
-__all__ = ["forget", "hear", "rounds"]
+__all__ = ["forget", "hear"]
 
 #: Connections served before other tasks have their turn, and seconds: each may bring hundreds of requests.
 AT_ONCE: Final = 64
@@ -35,54 +33,59 @@ LOOKS: Final = 50
 RECEIVE_BYTES: Final = 64 * 1024
 
 Take: TypeAlias = Callable[[bytes], bool]
-#: What is called when a round begins, and when it ends.
-_Worker: TypeAlias = tuple[Callable[[], None], Callable[[], None]]
+
+
+class _Reader:
+    """One call of ``hear``."""
+
+    __slots__ = ("result", "sock", "take", "task")
+
+    def __init__(self, sock: socket.socket, take: Take) -> None:
+        self.sock = sock
+        self.take = take
+        self.task: trio.lowlevel.Task | None = None  # set while the caller waits
+        self.result: outcome.Outcome[None] | None = None  # set when the call is over
+
+    def wake(self) -> None:
+        """Wake the caller, if it waits."""
+        task, self.task = self.task, None
+        if task is not None:
+            trio.lowlevel.reschedule(task)
 
 
 class _Ear:
-    """The sockets that are heard in one Trio run, by descriptor."""
+    """An epoll set and its readers, by descriptor. Closed when the last reader leaves."""
 
-    def __init__(self, workers: list[_Worker], looks: int) -> None:
-        self._workers = workers
+    def __init__(self, looks: int) -> None:
+        self.closed = False
         self._looks = looks
-        self._served = 0  # receives in the round before
+        self._served = 0  # receives in the previous batch
         self._epoll = select.epoll()
-        self._heard: dict[int, tuple[socket.socket, Take, trio.lowlevel.Task]] = {}
+        self._heard: dict[int, _Reader] = {}
+        self._host: _Reader | None = None  # its caller has the nursery of the polling task
 
-    async def run(self) -> None:
-        """Until the run ends."""
-        with self._epoll as epoll:
-            while True:
-                await trio.lowlevel.wait_readable(epoll.fileno())
-                more_until = time.monotonic() + MORE_SECONDS
-                while await self._round(more_until) and time.monotonic() < more_until:
-                    pass
-
-    async def _round(self, more_until: float) -> bool:
-        """Serve who has something to say, and who comes to it meanwhile; False: there is nobody."""
-        ready = self._epoll.poll(0, AT_ONCE)
-        if not ready:
-            return False
-        self._begin()
-        until = time.monotonic() + TURN_SECONDS
-        served = 0
-        while ready:
-            for descriptor, _ in ready:
-                self._receive(descriptor)
-                now = time.monotonic()
-                if now > until:
-                    self._end()
-                    await trio.lowlevel.checkpoint()
-                    self._begin()
-                    until = time.monotonic() + TURN_SECONDS
-            served += len(ready)
-            ready = self._look(served) if now < more_until else []
-        self._served = served
-        self._end()
-        return True
+    @trio.lowlevel.enable_ki_protection
+    async def _poll(self) -> None:
+        """Serve readable sockets until cancelled."""
+        while True:
+            await trio.lowlevel.wait_readable(self._epoll.fileno())
+            more_until = time.monotonic() + MORE_SECONDS
+            until = time.monotonic() + TURN_SECONDS
+            served = 0
+            ready = self._epoll.poll(0, AT_ONCE)
+            while ready:
+                for descriptor, _ in ready:
+                    self._receive(descriptor)
+                    now = time.monotonic()
+                    if now > until:
+                        await trio.lowlevel.checkpoint()
+                        until = time.monotonic() + TURN_SECONDS
+                served += len(ready)
+                ready = self._look(served) if now < more_until else []
+            self._served = served
 
     def _look(self, served: int) -> list[tuple[int, int]]:
-        """Who has something to say by now, or in a moment, if there were more in the round before."""
+        """Return the readable sockets; poll a few more times if the previous batch was larger."""
         ready = self._epoll.poll(0, AT_ONCE)
         looks = self._looks if served < self._served else 0
         while looks and not ready:
@@ -90,95 +93,104 @@ class _Ear:
             ready = self._epoll.poll(0, AT_ONCE)
         return ready
 
-    def _begin(self) -> None:
-        for begin, _ in self._workers:
-            begin()
-
-    def _end(self) -> None:
-        for _, end in self._workers:
-            end()
-
     @trio.lowlevel.enable_ki_protection
     async def hear(self, sock: socket.socket, take: Take) -> None:
-        descriptor = sock.fileno()
+        descriptor, reader = sock.fileno(), _Reader(sock, take)
+        if descriptor in self._heard:
+            raise trio.BusyResourceError("another task hears this connection")
+        if self._host is None:
+            self._host = reader
+        try:
+            try:
+                self._epoll.register(descriptor, select.EPOLLIN)
+            except OSError as problem:  # the kernel has no room for it
+                raise trio.BrokenResourceError(str(problem)) from problem
+            self._heard[descriptor] = reader
+            if self._host is not reader:
+                await self._wait(descriptor, reader)
+            if reader.result is None:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._poll)
+                    await self._wait(descriptor, reader)
+                    nursery.cancel_scope.cancel()
+        finally:
+            if self._heard.get(descriptor) is reader:
+                self._leave(descriptor)
+            if self._host is reader:
+                self._hand_over()
+        assert reader.result is not None
+        reader.result.unwrap()
+
+    async def _wait(self, descriptor: int, reader: _Reader) -> None:
+        """Wait until the call is over or becomes the host. Cancellation stops the callbacks immediately."""
 
         def abort(_: Any) -> trio.lowlevel.Abort:
+            reader.task = None
             self._leave(descriptor)
             return trio.lowlevel.Abort.SUCCEEDED
 
-        if descriptor in self._heard:
-            raise trio.BusyResourceError("another task hears this connection")
-        try:
-            self._epoll.register(descriptor, select.EPOLLIN)
-        except OSError as problem:  # the kernel has no room for it
-            raise trio.BrokenResourceError(str(problem)) from problem
-        self._heard[descriptor] = (sock, take, trio.lowlevel.current_task())
+        reader.task = trio.lowlevel.current_task()
         await trio.lowlevel.wait_task_rescheduled(abort)
 
+    def _hand_over(self) -> None:
+        """Make the longest-waiting reader the host, or close the epoll set if there is none."""
+        self._host = next(iter(self._heard.values()), None)
+        if self._host is not None:
+            self._host.wake()
+        else:
+            self.closed = True
+            trio.lowlevel.notify_closing(self._epoll.fileno())
+            self._epoll.close()
+
     def _receive(self, descriptor: int) -> None:
-        heard = self._heard.get(descriptor)
-        if heard is None:
-            return  # gone since the kernel was asked
-        sock, take, _ = heard
+        reader = self._heard.get(descriptor)
+        if reader is None:
+            return  # removed since the last poll
         try:
-            data = sock.recv(RECEIVE_BYTES)
+            data = reader.sock.recv(RECEIVE_BYTES)
         except BlockingIOError:
             return
         except OSError as problem:
             self.end(descriptor, outcome.Error(trio.BrokenResourceError(str(problem))))
             return
         try:
-            if take(data) and data:
+            if reader.take(data) and data:
                 return
             end: outcome.Outcome[None] = outcome.Value(None)
-        except BaseException as problem:  # belongs to who hears this connection, not to this task
+        except BaseException as problem:  # raised in the caller of ``hear``, not in the polling task
             end = outcome.Error(problem)
-        if self._heard.get(descriptor) is heard:
+        if self._heard.get(descriptor) is reader:
             self.end(descriptor, end)
 
     def end(self, descriptor: int, result: outcome.Outcome[None]) -> None:
-        """Let the task go on that hears this socket, if there is one."""
+        """Finish the call of ``hear`` for this socket with ``result``, if there is one."""
         if descriptor in self._heard:
-            trio.lowlevel.reschedule(self._leave(descriptor), result)
+            reader = self._leave(descriptor)
+            reader.result = result
+            reader.wake()
 
-    def _leave(self, descriptor: int) -> trio.lowlevel.Task:
+    def _leave(self, descriptor: int) -> _Reader:
         self._epoll.unregister(descriptor)
-        return self._heard.pop(descriptor)[2]
+        return self._heard.pop(descriptor)
 
 
-#: By whether what they hear is urgent.
+#: The pollers of the current Trio run, by urgency.
 _ears: trio.lowlevel.RunVar[dict[bool, _Ear]] = trio.lowlevel.RunVar("ears")
-_workers: trio.lowlevel.RunVar[list[_Worker]] = trio.lowlevel.RunVar("workers")
 
 
 async def hear(sock: socket.socket, take: Take, *, urgent: bool) -> None:
     """See ``net.world.Connection.hear``."""
     ears = _ears.get({})
-    if urgent not in ears:
-        ears[urgent] = _Ear(_all_workers(), looks=0 if urgent else LOOKS)
+    if urgent not in ears or ears[urgent].closed:
+        try:
+            ears[urgent] = _Ear(looks=0 if urgent else LOOKS)
+        except OSError as problem:  # out of file descriptors
+            raise trio.BrokenResourceError(str(problem)) from problem
         _ears.set(ears)
-        trio.lowlevel.spawn_system_task(ears[urgent].run)
     await ears[urgent].hear(sock, take)
 
 
-@contextmanager
-def rounds(begin: Callable[[], None], end: Callable[[], None]) -> Iterator[None]:
-    """See ``net.world.Network.rounds``."""
-    workers, worker = _all_workers(), (begin, end)
-    workers.append(worker)
-    try:
-        yield
-    finally:
-        workers.remove(worker)
-
-
-def _all_workers() -> list[_Worker]:
-    workers = _workers.get([])
-    _workers.set(workers)
-    return workers
-
-
 def forget(descriptor: int) -> None:
-    """A socket that is heard is about to be closed: who hears it gets ``trio.ClosedResourceError``."""
-    for ear in _ears.get().values():
+    """Call before closing a polled socket: its ``hear`` raises ``trio.ClosedResourceError``."""
+    for ear in _ears.get({}).values():
         ear.end(descriptor, outcome.Error(trio.ClosedResourceError("this connection was closed")))

@@ -1,14 +1,14 @@
-"""Says in the log that a member stands still, and why.
+"""Log a warning, with the current source line, when the event loop stalls.
 
-One thread does all that a member does. What holds it up, most of all a sync of a disk that hangs, silences
-the member altogether: nobody could see the reason. So a second thread asks for a sign of life now and then.
+A member runs in one thread, so a blocked event loop cannot report its own stall. A second thread schedules a
+callback once a second and warns when the loop does not run it.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -25,20 +25,15 @@ LATE_TIMES: Final = 3
 
 
 @contextmanager
-def watch_standstill(probe: Probe, waits_for_disk: Callable[[], bool]) -> Iterator[None]:
-    """Watch this Trio run while the body runs.
-
-    Args:
-        waits_for_disk: whether a write to the disk is under way; called in another thread.
-    """
+def watch_standstill(probe: Probe) -> Iterator[None]:
+    """Monitor the current Trio run for the duration of the ``with`` block."""
     over = threading.Event()
     token, member = trio.lowlevel.current_trio_token(), threading.get_ident()
 
     def complain(seconds: float) -> None:
-        reason = "its disk has not confirmed a write" if waits_for_disk() else "it is busy"
         frame = sys._current_frames().get(member)
         place = "" if frame is None else f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}"
-        probe.log("warn", f"the member has stood still for {seconds:g} s: {reason}", at=place)
+        probe.log("warn", f"the member has stood still for {seconds:g} s", at=place)
 
     def watch() -> None:
         while not over.wait(ASK_SECONDS):

@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
-from weakref import WeakSet
 
 import trio
 
@@ -27,7 +26,7 @@ from ..world import World
 from .descriptors import open_files_limit
 from .disk import RealDisk, RealFile, RealLock
 from .dns import lookup_services
-from .ear import forget, hear, rounds
+from .ear import forget, hear
 from .refused import refused
 
 if TYPE_CHECKING:
@@ -79,7 +78,7 @@ class RealClock:
 class RealConnection:
     """A TCP connection on a non-blocking socket; see ``net.world.Connection``."""
 
-    __slots__ = ("__weakref__", "_awaited", "_closed", "_descriptor", "_heard", "_remote", "_socket")
+    __slots__ = ("_awaited", "_closed", "_descriptor", "_heard", "_remote", "_socket")
 
     def __init__(self, sock: socket.socket, remote: object = None) -> None:
         """``remote``: of a socket that was accepted, and has its listener's options."""
@@ -170,20 +169,14 @@ class RealConnection:
 class RealListener:
     """A listening socket; ``path`` is that of a Unix socket, removed at the end."""
 
-    __slots__ = (
-        "__weakref__", "_address", "_at_once", "_closed", "_descriptor", "_path", "_socket", "_welcome",
-    )  # fmt: skip
+    __slots__ = ("_address", "_at_once", "_closed", "_descriptor", "_path", "_socket")
 
-    def __init__(
-        self, sock: socket.socket, path: str = "",
-        welcome: Callable[[socket.socket, object], RealConnection] = RealConnection,
-    ) -> None:
+    def __init__(self, sock: socket.socket, path: str = "") -> None:
         self._socket = sock
         self._descriptor = sock.fileno()
         self._closed = False
         self._at_once = 0  # accepted; counted on and on
         self._path = path
-        self._welcome = welcome  # makes a connection of a socket that was accepted
         self._address = path or _join(sock.getsockname())
 
     @property
@@ -208,7 +201,7 @@ class RealListener:
                 self._at_once += 1
                 if self._at_once % ACCEPTED_AT_ONCE == 0:
                     await trio.lowlevel.cancel_shielded_checkpoint()
-                return self._welcome(sock, remote)
+                return RealConnection(sock, remote)
         raise trio.ClosedResourceError("this listener was closed")
 
     def close(self) -> None:
@@ -239,23 +232,6 @@ class RealNetwork:
 
     def __init__(self, *, reuse_port: bool = False) -> None:
         self._reuse_port = reuse_port
-        self._open: WeakSet[RealConnection | RealListener] = WeakSet()
-
-    def _connected(self, sock: socket.socket, remote: object = None) -> RealConnection:
-        connection = RealConnection(sock, remote)
-        self._open.add(connection)
-        return connection
-
-    def _listening(self, listener: RealListener) -> RealListener:
-        self._open.add(listener)
-        return listener
-
-    def cut(self) -> None:
-        for one in list(self._open):
-            one.close()
-
-    def rounds(self, begin: Callable[[], None], end: Callable[[], None]) -> AbstractContextManager[None]:
-        return rounds(begin, end)
 
     async def listen(self, host: str, port: int, *, backlog: int = 4096) -> RealListener:
         found = await _resolve(host, port, listening=True)
@@ -276,7 +252,7 @@ class RealNetwork:
         except BaseException:
             sock.close()
             raise
-        return self._listening(RealListener(sock, "", self._connected))
+        return RealListener(sock, "")
 
     async def listen_unix(self, path: str) -> RealListener:
         with contextlib.suppress(FileNotFoundError):
@@ -291,7 +267,7 @@ class RealNetwork:
             sock.close()
             reason = os.strerror(problem.errno or 0).lower() if problem.errno else str(problem)
             raise OSError(problem.errno, f"listen unix {path}: bind: {reason}") from None
-        return self._listening(RealListener(sock, path, self._connected))
+        return RealListener(sock, path)
 
     async def connect_unix(self, path: str) -> RealConnection:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -305,7 +281,7 @@ class RealNetwork:
         except BaseException:
             sock.close()
             raise
-        return self._connected(sock)
+        return RealConnection(sock)
 
     async def lookup_host(self, host: str) -> tuple[str, ...]:
         return tuple(dict.fromkeys(address[0] for _, address in await _resolve(host, 0, listening=False)))
@@ -323,7 +299,7 @@ class RealNetwork:
             sock = socket.socket(family, socket.SOCK_STREAM)
             try:
                 await _connect(sock, address)
-                return self._connected(sock)
+                return RealConnection(sock)
             except OSError as error:
                 sock.close()
                 problem = error

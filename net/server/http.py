@@ -41,7 +41,7 @@ from .http_pages import (
 )
 from .inner_call import metadata_of
 from .json_pages import JsonPages
-from .short_way import BUFFER_BYTES, SENT_BYTES, Say, ShortPages, ShortWay
+from .short_way import BUFFER_BYTES, SENT_BYTES, ShortPages, ShortWay
 from .tidy_path import redirect
 from .web_socket import WebSocket, accepting_headers, asks_for_web_socket, with_token
 
@@ -80,7 +80,7 @@ def make_http1_handler(
     short: ShortPages | None = v2
     if pages.gateway is not None and config.enable_grpc_gateway:
         short = JsonPages(pages.gateway, v2)
-    return make_site_handler(pages, short, node.saying.say)
+    return make_site_handler(pages, short)
 
 
 def make_metrics_handler(node: Any, config: MemberConfig) -> Http1Handler:
@@ -88,19 +88,11 @@ def make_metrics_handler(node: Any, config: MemberConfig) -> Http1Handler:
     return make_site_handler(ScrapePages(node, config, None))
 
 
-def _at_once(send: Callable[[bytes], None], answer: bytes) -> None:
-    send(answer)
-
-
-def make_site_handler(
-    site: Site, short_pages: ShortPages | None = None,
-    say: Say = _at_once,
-) -> Http1Handler:
+def make_site_handler(site: Site, short_pages: ShortPages | None = None) -> Http1Handler:
     """The handler of connections that ask for the pages of a site; see ``sparing_the_member``.
 
     Args:
         short_pages: what can be asked on the short way; None: everything takes the long one.
-        say: has an answer on the short way sent when it may leave.
     """
 
     async def handler(world: World, connection: Connection, first_bytes: bytes) -> None:
@@ -113,7 +105,7 @@ def make_site_handler(
             return getattr(connection, "secure", False) or allowed_host(config.host_whitelist, host)
 
         headers = "".join(f"{name}: {value}\r\n" for name, value in cors_headers(config.cors, ""))
-        short = ShortWay(world, connection, short_pages, allowed, headers.encode(), say)
+        short = ShortWay(world, connection, short_pages, allowed, headers.encode())
         data: bytes | None = first_bytes
         while data is not None:
             data = await short.serve(data)

@@ -22,7 +22,7 @@ from ..world import Connection, World
 from .inner_call import metadata_of
 
 __all__ = [
-    "BUFFER_BYTES", "SENT_BYTES", "Keep", "Promise", "Reply", "Say", "ShortPages", "ShortRequest", "ShortWay",
+    "BUFFER_BYTES", "SENT_BYTES", "Keep", "Promise", "Reply", "ShortPages", "ShortRequest", "ShortWay",
 ]  # fmt: skip
 
 #: Larger requests take the long way.
@@ -51,8 +51,6 @@ Pieces: TypeAlias = Callable[[], Awaitable[list[bytes]]]
 Keep: TypeAlias = Callable[[bytes], None]
 #: Sends a head now; its second argument is called when the body was given, or the client has gone before.
 Promise: TypeAlias = Callable[[bytes, Callable[[], None]], Keep]
-#: See ``net.loop.saying.Saying.say``.
-Say: TypeAlias = Callable[[Callable[[bytes], None], bytes], None]
 
 _STATUS: Final[Mapping[int, bytes]] = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
@@ -146,19 +144,17 @@ class ShortWay:
     Args:
         allowed: whether a request may name this host.
         headers: lines that every answer begins with.
-        say: has an answer sent when it may leave.
     """
 
     def __init__(
         self, world: World, connection: Connection, pages: ShortPages, allowed: Callable[[str], bool],
-        headers: bytes, say: Say,
+        headers: bytes,
     ) -> None:
         self._clock = world.clock
         self._connection = connection
         self._pages = pages
         self._allowed = allowed
         self._headers = headers
-        self._say = say
         self._heads: dict[bytes, _Head | None] = {}
         #: By whole heads: how long the body is, and what answers it.
         self._known: dict[bytes, tuple[int, Callable[[bytes], bool]]] = {}
@@ -296,7 +292,7 @@ class ShortWay:
             framing, body = _CHUNKED, b"%x\r\n%b\r\n0\r\n%b\r\n" % (len(body), body, trailers)
         else:
             framing = b"Content-Length: %d\r\n" % len(body)
-        self._say(self._send_last, self._head(status, headers, framing, body))
+        self._send_last(self._head(status, headers, framing, body))
 
     def _send_last(self, data: bytes) -> None:
         """Send the last of an answer."""
@@ -330,7 +326,7 @@ class ShortWay:
             self._release()
             self._moved = self._clock.monotonic()
             chunk = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
-            self._say(self._send_last, self._unsent + chunk + b"0\r\n\r\n")
+            self._send_last(self._unsent + chunk + b"0\r\n\r\n")
             if self._data:
                 self._hearing.cancel()  # the next request is here already
 

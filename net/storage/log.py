@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import errno
 import posixpath
-from collections.abc import Callable
 
 import msgspec
 
@@ -176,36 +175,6 @@ class Storage:
             raise
         self._end(position, hard_state, entries, started, offset)
 
-    def append_now(
-        self, hard_state: HardState | None, entries: tuple[Entry, ...]
-    ) -> Callable[[], None]:
-        """Like ``append``, but in place, which spares the thread's round trip.
-
-        What is returned blocks the loop until all is durable, and is to be called before the next checkpoint.
-        """
-        self._begin()
-        try:
-            file, offset, data, position = self._encode(hard_state, entries)
-            if position.offset > self._zeroed_to:
-                self._rotate_now(position.offset - offset)
-                file, offset, data, position = self._encode(hard_state, entries)
-            started = self._world.clock.monotonic()
-            file.write_at(offset, data)
-            wait = file.begin_sync()
-        except OSError as problem:
-            raise self._fail(problem) from problem
-        begun = self._world.clock.monotonic()
-
-        def finish() -> None:
-            works = self._world.clock.monotonic() - begun  # the caller's own time is not the disk's
-            try:
-                wait()
-            except OSError as problem:
-                raise self._fail(problem) from problem
-            self._end(position, hard_state, entries, started + works, offset)
-
-        return finish
-
     async def restart_at(self, index: int, term: int, hard_state: HardState) -> None:
         """Make the log void up to ``index``, and go on after it: a snapshot holds what the entries did.
 
@@ -324,11 +293,6 @@ class Storage:
         """Go on in a new segment with room for a record of that size."""
         file, header = self._create_segment(record_bytes)
         await file.sync()
-        self._enter_segment(file, header)
-
-    def _rotate_now(self, record_bytes: int) -> None:
-        file, header = self._create_segment(record_bytes)
-        file.sync_now()
         self._enter_segment(file, header)
 
     def _create_segment(self, record_bytes: int) -> tuple[DiskFile, SegmentHeader]:

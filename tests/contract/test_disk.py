@@ -21,25 +21,9 @@ def test_a_file_holds_what_was_written_at_offsets(machine: Machine) -> None:
         assert file.read_at(50, 10) == b""
         file.truncate(4)
         await file.sync()
-        file.sync_now()
         assert file.read_at(0, 100) == b"\0\0\0d"
         file.close()
         assert world.disk.read(f"{machine.folder}/file") == b"\0\0\0d"
-
-    machine.run(body)
-
-
-def test_a_sync_goes_on_while_the_caller_works_and_is_waited_for(machine: Machine) -> None:
-    async def body(world: World) -> None:
-        file = world.disk.open(f"{machine.folder}/file", create=True)
-        for number in range(20):  # more than a queue of the kernel holds
-            file.write_at(number, b"x")
-            wait = file.begin_sync()
-            assert file.read_at(number, 1) == b"x"
-            wait()
-        file.close()
-        with pytest.raises((OSError, ValueError)):
-            file.begin_sync()
 
     machine.run(body)
 

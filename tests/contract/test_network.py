@@ -32,22 +32,6 @@ def port_of(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
-def test_a_member_that_cuts_its_connections_is_heard_no_more(machine: Machine) -> None:
-    async def body(world: World) -> None:
-        connected, accepted = await pair(world)
-        world.net.cut()
-        for connection in (connected, accepted):
-            with pytest.raises(trio.ClosedResourceError):
-                connection.try_send(b"late")
-        connected, accepted = await pair(world)  # who has nothing to hide may go on
-        connected.try_send(b"new")
-        assert await accepted.receive(10) == b"new"
-        connected.close()
-        accepted.close()
-
-    machine.run(body)
-
-
 async def receive_exactly(connection: Connection, count: int) -> bytes:
     data = b""
     while len(data) < count:

@@ -1,4 +1,4 @@
-"""A member that stands still in a write, as when its disk hangs, as its operators see it."""
+"""A member whose event loop is blocked logs the stall and still stops on a second signal."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import pytest
 
 from .processes import HOST, PATIENCE, Cluster, free_ports, wait_until
 
-SAID = "the member has stood still for 3 s: its disk has not confirmed a write"
+SAID = "the member has stood still for 3 s"
 
 
 def hang(port: int, terms: str) -> None:
-    """Let a write of the member whose ``GOFAIL_HTTP`` has this port take long."""
+    """Block the event loop at the next WAL write, through the failpoint server on ``port``."""
     url = f"http://{HOST}:{port}/raftBeforeSave"
     request = urllib.request.Request(url, data=terms.encode(), method="PUT")
     with urllib.request.urlopen(request, timeout=PATIENCE) as answer:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, cast
 
@@ -31,32 +30,23 @@ TIMEOUT = 7.0  # seconds, of requests
 
 
 class HeldStorage:
-    """A log whose syncs in a thread finish when the test says so; in place they finish at once."""
+    """A log whose fsyncs return when the test opens ``gate``."""
 
     def __init__(self) -> None:
-        self.written: list[tuple[str, HardState | None, tuple[Entry, ...]]] = []
+        self.written: list[tuple[HardState | None, tuple[Entry, ...]]] = []
         self.gate = trio.Event()
         self.gate.set()
         self.failure: Exception | None = None
-        self.wait: Callable[[], None] = lambda: None  # for the disk, after a write in place
 
     def hold(self) -> None:
         self.gate = trio.Event()
 
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
-        self.written.append(("thread", hard_state, entries))
+        self.written.append((hard_state, entries))
         await self.gate.wait()
         if self.failure is not None:
             raise self.failure
         await trio.lowlevel.checkpoint()
-
-    def append_now(
-        self, hard_state: HardState | None, entries: tuple[Entry, ...]
-    ) -> Callable[[], None]:
-        self.written.append(("in place", hard_state, entries))
-        if self.failure is not None:
-            raise self.failure
-        return self.wait
 
 
 class Sent:
@@ -83,32 +73,6 @@ class Sent:
         found = [message for message in self.messages if isinstance(message, kind)]
         self.messages = [message for message in self.messages if not isinstance(message, kind)]
         return found
-
-
-class Rounds:
-    """All that a node wants of the network: to know when connections are heard, which the test says."""
-
-    def __init__(self) -> None:
-        self._workers: list[tuple[Callable[[], None], Callable[[], None]]] = []
-        self.is_cut = False
-
-    @contextmanager
-    def rounds(self, begin: Callable[[], None], end: Callable[[], None]) -> Iterator[None]:
-        self._workers.append((begin, end))
-        yield
-        self._workers.clear()
-
-    def cut(self) -> None:
-        self.is_cut = True
-
-    @contextmanager
-    def round(self) -> Iterator[None]:
-        """What the body does is asked by connections that are heard together."""
-        for begin, _ in self._workers:
-            begin()
-        yield
-        for _, end in self._workers:
-            end()
 
 
 class Steps:
@@ -152,10 +116,7 @@ class Bench:
     ) -> None:
         self.steps = Steps()
         self.clock = Jumping(world.clock)
-        self.net = Rounds()
-        self.world = world = replace(
-            world, probe=cast("Any", self.steps), clock=cast("Any", self.clock), net=cast("Any", self.net)
-        )
+        self.world = world = replace(world, probe=cast("Any", self.steps), clock=cast("Any", self.clock))
         self.storage = HeldStorage()
         self.sent = Sent()
         ids = tuple(range(1, members + 1))

@@ -42,16 +42,14 @@ def test_a_sole_member_leads_at_once_and_answers_a_proposal() -> None:
     on_bench(test)
 
 
-def test_what_is_heard_in_a_round_is_one_record_and_answered_at_its_end() -> None:
+def test_proposals_queued_together_share_one_wal_record() -> None:
     async def test(bench: Bench) -> None:
         bench.storage.written.clear()
-        with bench.net.round():
-            for _ in range(5):
-                bench.put(b"a")
-            assert bench.outcomes == []
+        for _ in range(5):
+            bench.put(b"a")
+        await bench.settle()
         assert len(bench.outcomes) == 5
-        [(how, _, entries)] = bench.storage.written
-        assert (how, len(entries)) == ("in place", 5)
+        assert [len(entries) for _, entries in bench.storage.written] == [5]
 
     on_bench(test)
 
@@ -67,9 +65,7 @@ def test_an_error_stops_the_node_though_an_answer_before_it_has_led_to_another_p
                 raise Corruption("the machine cannot go on")
 
             bench.node.on_applied = fail
-            with bench.net.round():
-                bench.node.propose(Command.PUT, put(b"a"), lambda _: bench.put(b"b"))
-            bench.node.on_applied = lambda: None
+            bench.node.propose(Command.PUT, put(b"a"), lambda _: bench.put(b"b"))
             await bench.settle()
             nursery.cancel_scope.cancel()
 

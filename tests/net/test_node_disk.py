@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-from functools import partial
 from typing import Any
 
 import pytest
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import Outcome
 from tercet.core.raft.types import (
     AppendReply,
     AppendRequest,
@@ -18,66 +16,13 @@ from tercet.core.raft.types import (
     HardState,
     HeartbeatReply,
 )
-from tercet.net.loop import persist
 from tercet.net.loop.persist import Durable, Persister
 from tercet.net.world import World
 from tercet.sim.contract import run_in_world
 
-from .node_bench import Bench, HeldStorage, on_bench, put
+from .node_bench import Bench, HeldStorage, on_bench
 
 
-def test_what_a_round_leaves_to_be_done_is_done_by_the_loop(slow_disk: None) -> None:
-    async def test(bench: Bench) -> None:
-        with bench.net.round():
-            bench.put(b"a")
-        with bench.net.round():
-            bench.put(b"b")
-        assert bench.outcomes == []  # a thread writes
-        await bench.settle()
-        assert len(bench.outcomes) == 2
-
-    on_bench(test)
-
-
-@pytest.fixture
-def slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is synced in place."""
-    monkeypatch.setattr(persist, "SLOW_SYNC_SECONDS", 0.0)
-
-
-def test_few_small_proposals_are_synced_in_place_and_many_or_large_ones_in_the_thread(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(persist, "FEW_BYTES", 4000)
-    few = persist.FEW
-
-    async def test(bench: Bench) -> None:
-        bench.storage.written.clear()
-        for many, size in ((1, 900), (few, 10), (few + 1, 10), (5, 900)):
-            for _ in range(many):
-                bench.put(b"a", bytes(size))
-            await bench.settle()
-        written = [(how, len(entries)) for how, _, entries in bench.storage.written]
-        assert written == [("in place", 1), ("in place", few), ("thread", few + 1), ("thread", 5)]
-
-    on_bench(test)
-
-
-def test_readers_do_not_wait_for_the_sync_of_who_writes_beside_them() -> None:
-    async def test(bench: Bench) -> None:
-        await bench.settle()
-        bench.storage.written.clear()
-        for readers in (persist.FEW - 1, persist.FEW):
-            for _ in range(readers):
-                bench.node.read_index(lambda error: None)
-            bench.put(b"a")
-            await bench.settle()
-        assert [how for how, _, _ in bench.storage.written] == ["in place", "thread"]
-
-    on_bench(test)
-
-
-@pytest.mark.usefixtures("slow_disk")
 def test_what_arrives_during_a_sync_goes_into_one_next_record_and_is_answered_after_its_own() -> None:
     async def test(bench: Bench) -> None:
         bench.storage.hold()
@@ -88,17 +33,16 @@ def test_what_arrives_during_a_sync_goes_into_one_next_record_and_is_answered_af
         for number in range(5):
             bench.put(b"%d" % number)
             await bench.settle()
-        assert [len(entries) for _, _, entries in bench.storage.written] == [2]
+        assert [len(entries) for _, entries in bench.storage.written] == [2]
         assert bench.outcomes == []
         bench.storage.gate.set()
         await bench.settle()
-        assert [len(entries) for _, _, entries in bench.storage.written] == [2, 5]
+        assert [len(entries) for _, entries in bench.storage.written] == [2, 5]
         assert len(bench.outcomes) == 7
 
     on_bench(test)
 
 
-@pytest.mark.usefixtures("slow_disk")
 def test_proposals_are_refused_while_too_many_bytes_of_them_are_under_way() -> None:
     async def test(bench: Bench) -> None:
         bench.storage.hold()
@@ -116,7 +60,6 @@ def test_proposals_are_refused_while_too_many_bytes_of_them_are_under_way() -> N
     on_bench(test)
 
 
-@pytest.mark.usefixtures("slow_disk")
 def test_a_follower_acknowledges_entries_only_once_they_are_durable() -> None:
     async def test(bench: Bench) -> None:
         bench.storage.hold()
@@ -150,8 +93,7 @@ def test_a_leader_sends_before_its_own_disk_has_synced() -> None:
     on_bench(test, members=3)
 
 
-@pytest.mark.parametrize("heard", [False, True])
-def test_a_failing_disk_stops_the_node_and_answers_who_waits(heard: bool) -> None:
+def test_a_failing_disk_stops_the_node_and_answers_who_waits() -> None:
     outcomes: list[Any] = []
 
     async def main(world: World) -> None:
@@ -161,9 +103,8 @@ def test_a_failing_disk_stops_the_node_and_answers_who_waits(heard: bool) -> Non
             nursery.start_soon(bench.node.run)
             await bench.settle()
             bench.storage.failure = OSError(5, "Input/output error")
-            with bench.net.round() if heard else nullcontext():
-                bench.put(b"a")
-                bench.put(b"b")
+            bench.put(b"a")
+            bench.put(b"b")
 
     with pytest.raises(BaseExceptionGroup) as group:
         run_in_world(main)
@@ -171,54 +112,19 @@ def test_a_failing_disk_stops_the_node_and_answers_who_waits(heard: bool) -> Non
     assert outcomes == [[rpc_errors.STOPPED, rpc_errors.STOPPED]]
 
 
-def test_what_the_disk_has_not_confirmed_is_done_and_not_told() -> None:
+def test_a_single_member_applies_an_entry_only_after_its_fsync_returns() -> None:
     async def test(bench: Bench) -> None:
-        told: list[str | bytes] = []
-
-        def done(_: object) -> None:
-            bench.node.saying.say(told.append, b"HTTP/1.1")
-
-        def wait() -> None:
-            told.append(f"durable, revision {bench.node.machine.revision}")
-
-        bench.storage.wait = wait
-        bench.node.flush = partial(told.append, "HTTP/2")
-        with bench.net.round():
-            bench.node.propose(Command.PUT, put(b"a", b"v"), done)
-        assert told == ["durable, revision 2", b"HTTP/1.1", "HTTP/2"]
+        node = bench.node
+        before = node.state.persisted_index
+        bench.storage.hold()
+        bench.put(b"a")
+        await bench.world.clock.sleep(1.0)
+        assert (node.state.persisted_index, node.machine.revision, bench.outcomes) == (before, 1, [])
+        bench.storage.gate.set()
+        await bench.settle()
+        assert (node.state.persisted_index, node.machine.revision, len(bench.outcomes)) == (before + 1, 2, 1)
 
     on_bench(test)
-
-
-def test_a_disk_that_fails_after_all_silences_the_member() -> None:
-    told: list[str] = []
-    kept: list[tuple[int, int]] = []
-
-    async def main(world: World) -> None:
-        bench = Bench(world)
-
-        def fail() -> None:
-            assert bench.node.machine.revision == 2
-            raise OSError(5, "Input/output error")
-
-        def done(_: object) -> None:
-            bench.node.saying.say(told.append, b"done")
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(bench.node.run)
-            await bench.settle()
-            before = bench.node.state
-            bench.storage.wait = fail
-            with bench.net.round():
-                bench.node.propose(Command.PUT, put(b"a", b"v"), done)
-            assert bench.net.is_cut
-            kept.append((before.persisted_index, bench.node.state.persisted_index))
-
-    with pytest.raises(BaseExceptionGroup) as group:
-        run_in_world(main)
-    assert group.group_contains(OSError, match="Input/output error")
-    assert not told
-    assert kept[0][0] == kept[0][1]  # or the keeper would write what the log may lack
 
 
 def test_entries_owed_for_the_disk_replace_the_tail_they_conflict_with() -> None:
@@ -236,7 +142,7 @@ def test_messages_wait_for_the_newest_batch_that_was_owed_before_them() -> None:
     async def main(world: World) -> None:
         storage = HeldStorage()
         finished: list[Durable] = []
-        persister = Persister(storage, world.clock, finished.append)
+        persister = Persister(storage, finished.append)
         reply = HeartbeatReply(sender=1, to=2, term=1)
         assert not persister.after((reply,))
         storage.hold()

@@ -12,7 +12,7 @@ from types import SimpleNamespace as Thing
 from tercet.net import process
 
 async def run_member(world, config, *, task_status):
-    node = Thing(member_id=1, cluster_id=1, disk_watch=Thing(is_writing=bool))
+    node = Thing(member_id=1, cluster_id=1)
     task_status.started(Thing(node=node, console=Thing(), client_addresses=(), peer_addresses=()))
     os.kill(os.getpid(), signal.SIGTERM)
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -17,6 +18,13 @@ from tercet.sim.world import SimWorld
 
 async def idle(world: World) -> None:
     await trio.sleep_forever()
+
+
+def sync_blocking(sim: SimWorld, path: str = "/d/f") -> None:
+    """Fsync a file of host a on its event loop, as ``Disk.write_atomic`` does."""
+    host = sim.host("a")
+    assert host.process is not None
+    host.disk.sync_in_place(host.disk.files[path], host.process)
 
 
 def in_world(body: Callable[[SimWorld], Awaitable[None]], seed: int = 1) -> None:
@@ -149,7 +157,7 @@ def test_a_process_that_is_killed_in_a_sync_in_place_leaves_its_writes_unsynced(
         file = await durable_file(world, b"old")
         sim.host("a").disk.slow_factor = 1000
         file.write_at(0, b"new")
-        file.sync_now()
+        sync_blocking(sim)
         file.write_at(0, b"too late")
         await sim.sleep(0.05)
         sim.kill("a")
@@ -163,10 +171,10 @@ def test_a_process_that_is_killed_in_a_sync_in_place_leaves_its_writes_unsynced(
 def test_what_a_blocked_process_does_to_names_is_taken_back_when_it_dies() -> None:
     async def body(sim: SimWorld) -> None:
         world = sim.world_for("a")
-        file = await durable_file(world, b"old")
+        await durable_file(world, b"old")
         sim.host("a").disk.slow_factor = 1000
         world.disk.rename("/d/f", "/d/g")
-        file.sync_now()
+        sync_blocking(sim, "/d/g")
         world.disk.sync_dir("/d")
         world.disk.rename("/d/g", "/d/h")
         await sim.sleep(0.05)
@@ -256,7 +264,7 @@ def test_a_lying_disk_forgets_what_it_synced() -> None:
         sim.host("a").disk.lying = True
         file.write_at(0, b"new")
         await file.sync()
-        file.sync_now()
+        sync_blocking(sim)
         assert after_power_cut(sim, "lose") == b"old"
 
     in_world(body)
@@ -288,7 +296,7 @@ def test_a_sync_in_place_blocks_the_program_until_it_is_durable() -> None:
         file.write_at(0, b"new")
         start, before = sim.now, world.clock.monotonic()
         connection.try_send(b"before")
-        file.sync_now()
+        sync_blocking(sim)
         blocked = world.clock.monotonic() - before
         assert blocked > 0.1
         connection.try_send(b"after")
@@ -298,7 +306,7 @@ def test_a_sync_in_place_blocks_the_program_until_it_is_durable() -> None:
         assert sim.now - start > blocked
         await world.clock.sleep(0)
         connection.try_send(b"done")
-        file.sync_now()
+        sync_blocking(sim)
         connection.try_send(b"never leaves")
         file.write_at(0, b"xxx")
         await sim.sleep(0.05)
@@ -332,10 +340,10 @@ def test_a_new_file_is_there_for_good_when_its_program_goes_on() -> None:
 
 def test_a_process_that_is_killed_while_it_blocks_has_not_sent_what_was_to_follow() -> None:
     async def body(sim: SimWorld) -> None:
-        _, file, connection, far = await writing_and_speaking(sim)
+        _, _, connection, far = await writing_and_speaking(sim)
         sim.host("a").disk.slow_factor = 1000
         connection.try_send(b"before")
-        file.sync_now()
+        sync_blocking(sim)
         connection.try_send(b"after")
         await sim.sleep(0.05)
         sim.kill("a")
@@ -344,71 +352,17 @@ def test_a_process_that_is_killed_while_it_blocks_has_not_sent_what_was_to_follo
     in_world(body)
 
 
-def test_who_speaks_before_its_disk_has_confirmed_is_found_out() -> None:
-    async def body(sim: SimWorld) -> None:
-        _, file, connection, far = await writing_and_speaking(sim)
-        file.write_at(0, b"new")
-        wait = file.begin_sync()
-        with pytest.raises(AssertionError, match="a speaks of what its disk has not confirmed"):
-            connection.try_send(b"too early")
-        wait()
-        connection.try_send(b"now")
-        assert await far.receive(100) == b"now"
-
-    in_world(body)
-
-
-def test_a_disk_may_fail_only_when_it_is_waited_for() -> None:
-    """Then nothing that the program has done meanwhile counts, and what it wrote last is not there for good,
-    whether it can be read or not, and whatever is synced later."""
-    left: set[bytes] = set()
-    steps: list[object] = []
-
-    async def body(sim: SimWorld) -> None:
-        sim.kill("a")
-        sim.step_recorder = lambda _: lambda *step: steps.append(step)
-        sim.start("a", idle)
-        world, file, connection, _ = await writing_and_speaking(sim)
-        step = world.probe.step
-        assert step is not None
-        sim.host("a").disk.error_rate = 0.5
-        try:
-            file.write_at(0, b"new")
-            wait = file.begin_sync()
-        except OSError:
-            return
-        step("an event", "effects", "a state")
-        assert not steps
-        try:
-            wait()
-        except OSError:
-            assert not steps
-            with pytest.raises(AssertionError, match="a speaks of what its disk has not confirmed"):
-                connection.try_send(b"now")
-            sim.host("a").disk.error_rate = 0
-            left.add(sim.world_for("a").disk.read("/d/f"))
-            await file.sync()
-            assert after_power_cut(sim, "keep") == b"old"
-        else:
-            assert steps == [("an event", "effects", "a state")]
-            steps.clear()
-
-    for seed in range(200):
-        in_world(body, seed)
-    assert left == {b"old", b"new"}
-
-
 @pytest.mark.parametrize("in_place", [True, False])
 def test_a_crash_can_be_placed_just_before_a_sync_completes(in_place: bool) -> None:
     reached: list[str] = []
     found: list[bytes] = []
 
-    async def program(world: World) -> None:
+    async def program(sim: SimWorld, world: World) -> None:
         file = await durable_file(world, b"old")
         file.write_at(0, b"new")
         world.probe.point("dirty")
         if in_place:
-            file.sync_now()
+            sync_blocking(sim)
         else:
             await file.sync()
         reached.append("unreachable")
@@ -416,7 +370,7 @@ def test_a_crash_can_be_placed_just_before_a_sync_completes(in_place: bool) -> N
     async def body(sim: SimWorld) -> None:
         sim.kill("a")
         sim.host("a").arm("sync", 2)
-        await sim.start("a", program).done.wait()
+        await sim.start("a", partial(program, sim)).done.wait()
         assert sim.host("a").points == {"dirty": 1}
         assert not sim.host("a").up
         sim.programs["a"] = idle
@@ -455,7 +409,7 @@ def test_a_full_disk_says_so_and_a_failing_one_too() -> None:
         disk.capacity = None
         disk.error_rate = 1.0
         await sim.sleep(1)
-        for action in (lambda: file.write_at(0, b"q"), lambda: file.read_at(0, 1), file.sync_now):
+        for action in (lambda: file.write_at(0, b"q"), lambda: file.read_at(0, 1)):
             with pytest.raises(OSError) as caught:
                 action()
             assert caught.value.errno == errno.EIO

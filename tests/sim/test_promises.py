@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from tercet.core.durable import META_BUCKET, META_KEY, decode_meta
 from tercet.core.machine import Machine
-from tercet.core.raft.types import Entry, HardState
+from tercet.core.raft.types import Entry, HardState, Persisted
 from tercet.core.wal import reader
 from tercet.jepsen_like.mutations import resolve_mutation
-from tercet.net.loop.persist import Persister
+from tercet.net.loop.core_loop import CoreLoop
+from tercet.net.loop.persist import Durable, Persister
 from tercet.net.storage.keeper import Keeper
 from tercet.net.storage.log import Storage
 from tercet.net.world import Backend, World
@@ -24,8 +25,6 @@ from tercet.sim.disk import SimDisk
 from tercet.sim.disk_port import DiskPort
 from tercet.sim.durable import DurableMember
 from tercet.sim.faults import Fault
-from tercet.sim.network import NetworkPort
-from tercet.sim.run import Result
 from tercet.sim.world import SimWorld
 
 from . import load
@@ -42,7 +41,24 @@ def _without_sync(monkeypatch: pytest.MonkeyPatch) -> None:
         self._end(position, hard_state, entries, self._world.clock.monotonic(), offset)
 
     monkeypatch.setattr(Storage, "append", append)
-    monkeypatch.setattr(Persister, "may_sync_in_place", lambda self: False)
+
+
+def _persisted_before_fsync_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fsync is in flight and will succeed, but the core must not rely on that."""
+
+    async def append(self: Storage, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
+        if entries and self in loops:
+            loops[self].happen(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
+        await right(self, hard_state, entries)
+
+    def init(self: CoreLoop, world: World, **parts: Any) -> None:
+        loops[parts["storage"]] = self
+        right_init(self, world, **parts)
+
+    loops: dict[Storage, CoreLoop] = {}
+    right, right_init = Storage.append, CoreLoop.__init__
+    monkeypatch.setattr(Storage, "append", append)
+    monkeypatch.setattr(CoreLoop, "__init__", init)
 
 
 def _nothing_waits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,6 +121,7 @@ def _starts_are_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(("plant", "words"), [
     (None, ""),
     (_without_sync, "but its disk has term 0|its log ends with entry 0"),
+    (_persisted_before_fsync_returns, "its core was told that entry"),
     (_nothing_waits, "but its disk has term"),
     (_a_segment_without_its_folder, "but its disk has term 0|its log ends with entry 0"),
     (_hard_states_stay_in_memory, "in term"),
@@ -126,6 +143,17 @@ def test_a_driver_that_promises_too_much_is_found_out(
     assert re.search(words, "".join(found)), found
 
 
+def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    def on_durable(self: CoreLoop, batch: Durable) -> None:  # runs in the persister's task
+        right(self, batch)
+        self._turn()
+
+    right = CoreLoop._on_durable
+    monkeypatch.setattr(CoreLoop, "_on_durable", on_durable)
+    result, _ = load.run(4, schedule=(), nodes=1, seconds=0.1)
+    assert "n1 stepped its Raft core from a second task" in str(result.problems)
+
+
 def test_a_member_alone_may_not_count_what_is_not_synced() -> None:
     with resolve_mutation("B22").apply():
         result, _ = load.run(4, schedule=(), nodes=1, seconds=1.0)
@@ -144,28 +172,9 @@ def test_a_member_may_number_its_start_before_its_slow_disk_has_the_number_if_no
     assert result.problems == []
 
 
-def _runs_with_late_errors() -> Iterator[Result]:
-    """In which a disk fails when its member has gone on as if all was durable."""
-    for seed in range(1, 41):
-        fault = Fault(100, "disk-errors", 2900, ("n1",), 5)
-        result, _ = load.run(seed, schedule=(fault,), nodes=1, seconds=3.0)
-        if "disk.late-error" in result.points:
-            yield result
-
-
-def test_what_a_disk_has_refused_in_the_end_was_never_promised_unless_the_member_speaks(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    problems = [result.problems for result in _runs_with_late_errors()]
-    assert problems and not any(problems)
-    monkeypatch.setattr(NetworkPort, "cut", lambda _: None)
-    problems = [result.problems for result in _runs_with_late_errors()]
-    assert "n1 speaks of what its disk has not confirmed" in str(problems)
-
-
 def test_a_member_that_ends_for_its_disk_believes_no_more_than_is_there() -> None:
     """What writes its state to disk may still run, and would write what the log has not."""
-    late = 0
+    errors = 0
     for seed in range(1, 41):
         sim = SimWorld(seed)
         cluster, host = Cluster(sim, 1), sim.host("n1")
@@ -184,8 +193,8 @@ def test_a_member_that_ends_for_its_disk_believes_no_more_than_is_there() -> Non
                 await sim.sleep(0.1)
 
         sim.run(body)
-        late += host.points.get("disk.late-error", 0)
+        errors += host.points.get("disk.error", 0)
         state, disk = cluster.nodes["n1"].state, DurableMember(host.disk, "/data")
         disk.look()
         assert disk.holds(state.persisted_index, state.log.term_at(state.persisted_index)), str(disk)
-    assert late
+    assert errors

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import gc
-import socket
+import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,6 @@ import trio.testing
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.ports import held_ports
-from tercet.net.real.disk import RealFile
 from tercet.sim.host import CURRENT_PROCESS
 
 
@@ -402,23 +401,11 @@ async def test_machines_need_the_main_thread(places: dict[str, str]) -> None:
 async def test_what_a_failing_disk_has_not_confirmed_is_told_to_nobody(
     places: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither to the program around the member, nor to who connects in the very moment."""
-    begin_sync = RealFile.begin_sync
-    address = places["listen_client_urls"].removeprefix("http://")
-    late: list[socket.socket] = []
+    """Neither the writer nor a watcher in the member's own process sees an entry whose fsync failed."""
     told: list[object] = []
 
-    def begin(self: RealFile) -> Callable[[], None]:
-        wait = begin_sync(self)
-
-        def fail() -> None:
-            wait()
-            host, port = address.split(":")
-            late.append(socket.create_connection((host, int(port))))
-            late[0].sendall(b"GET /v2/keys/a HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            raise OSError(errno.EIO, "Input/output error")
-
-        return fail
+    def fail(descriptor: int) -> None:
+        raise OSError(errno.EIO, "Input/output error")
 
     async def watch(db: tercet.Database) -> None:
         async with db.watch("a") as events:
@@ -430,9 +417,6 @@ async def test_what_a_failing_disk_has_not_confirmed_is_told_to_nobody(
             await db.put("b", "0")
             nursery.start_soon(watch, db)
             await trio.testing.wait_all_tasks_blocked()
-            monkeypatch.setattr(RealFile, "begin_sync", begin)
+            monkeypatch.setattr(os, "fdatasync", fail)
             told.append(await db.put("a", "1"))
     assert not told
-    with late[0] as client, suppress(ConnectionError):
-        client.settimeout(60)
-        assert client.recv(1000) == b""

@@ -8,19 +8,12 @@ import pytest
 import trio
 
 from tercet.core.errors import OutcomeUnknown
-from tercet.net.loop import persist
 from tercet.net.server.health import HealthChecks
 from tercet.sim.cluster import Cluster
 from tercet.sim.world import SimWorld
 
 HUNG_NS = 30_000_000_000  # of a sync: 15 to 45 s
 Test = Callable[[SimWorld, Cluster, str], Awaitable[None]]
-
-
-@pytest.fixture(autouse=True)
-def syncs_in_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member that syncs in its own loop is silent meanwhile; these tests are about one that is not."""
-    monkeypatch.setattr(persist, "SLOW_SYNC_SECONDS", 0.0)
 
 
 def in_cluster(test: Test) -> None:
@@ -107,26 +100,13 @@ def test_a_disk_that_always_writes_but_confirms_each_write_is_no_hung_one() -> N
     in_cluster(test)
 
 
-def test_a_write_in_the_loop_is_over_when_it_is_confirmed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(persist, "SLOW_SYNC_SECONDS", 1.0)
-
-    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
-        async with cluster.client("c1", (f"http://{leader}:2379",)) as client:
-            await client.put(b"k", b"v")
-        await sim.sleep(10)
-        assert complaints(sim, leader) == []
-        assert cluster.leader() == leader
-
-    in_cluster(test)
-
-
 def test_the_disk_is_not_blamed_for_a_process_that_was_stopped() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
         sim.host(leader).disk.sync_latency_ns = 200_000_000  # a write is under way when the process stops
         async with cluster.client("c1", (f"http://{leader}:2379",)) as client:
             with pytest.raises(OutcomeUnknown):
                 await client.put(b"k", b"v", timeout=0.05)
-        assert cluster.nodes[leader].disk_watch.is_writing()
+        assert sim.host(leader).disk.busy_until > sim.engine.now
         sim.pause(leader)
         await sim.sleep(60)
         sim.resume(leader)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import trio
 
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta
@@ -25,15 +23,10 @@ class Log:
         await self._clock.sleep(1.0)
         self._seen.append(f"written {entries[-1].index}")
 
-    def append_now(
-        self, hard_state: HardState | None, entries: tuple[Entry, ...]
-    ) -> Callable[[], None]:
-        raise AssertionError("nothing is written in place here")
-
 
 async def _install_while_writing(world: World) -> list[str]:
     seen: list[str] = []
-    persister = Persister(Log(world.clock, seen), world.clock, lambda batch: None)
+    persister = Persister(Log(world.clock, seen), lambda batch: None)
     installing = Installing(world.clock, persister)
 
     def owe(index: int) -> None:
@@ -44,7 +37,6 @@ async def _install_while_writing(world: World) -> list[str]:
         assert installing.wanted
         seen.append(f"install {meta.index}")
         owe(meta.index + 1)
-        assert not persister.may_sync_in_place()
         await world.clock.sleep(3.0)
         seen.append("installed")
 

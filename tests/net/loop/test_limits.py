@@ -14,7 +14,6 @@ from tercet.core.errors import OutcomeUnknown
 from tercet.core.raft.types import HeartbeatReply
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.client import Client
-from tercet.net.loop import persist
 from tercet.net.loop.core_loop import CoreLoop, Limits
 from tercet.sim.cluster import Cluster
 from tercet.sim.world import SimWorld
@@ -25,12 +24,6 @@ VALUE = bytes(1000)
 SLOW_NS = 2_000_000_000  # of a sync: 1 to 3 s
 USUAL_NS = 1_000_000
 REFUSED = (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-
-
-@pytest.fixture(autouse=True)
-def _no_sync_blocks_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member whose disk is slow goes on answering."""
-    monkeypatch.setattr(persist, "SLOW_SYNC_SECONDS", 0.0)
 
 
 def in_cluster(test: Test, **options: Any) -> None:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import re
 import socket
 import time
 from collections.abc import Callable
 
+import pytest
 import trio
 import trio.testing
 
 from tercet.net.real.ear import AT_ONCE, TURN_SECONDS
-from tercet.net.real.world import RealConnection, RealNetwork
+from tercet.net.real.world import RealConnection
 
 
 def test_members_are_heard_however_many_clients_have_something_to_say() -> None:
@@ -53,35 +53,53 @@ def test_members_are_heard_however_many_clients_have_something_to_say() -> None:
     assert 10 <= heard[0] < AT_ONCE / 2
 
 
-def test_those_who_work_on_what_is_heard_are_told_before_and_after() -> None:
-    """However often a slow machine cuts the round: nobody is heard outside, and nothing is left undone."""
-    pairs = [socket.socketpair() for _ in range(5)]
-    notes: list[str] = []
+@pytest.mark.parametrize("how", ["cancelled", "closed", "finished", "failed"])
+@pytest.mark.parametrize("leaving", [1, 2])
+async def test_polling_continues_when_the_first_callers_leave(how: str, leaving: int) -> None:
+    """The first caller hosts the polling task; the second one is next in line."""
+    pairs = [socket.socketpair() for _ in range(3)]
+    connections = [RealConnection(near, "client") for near, _ in pairs]
+    scopes = [trio.CancelScope() for _ in pairs]
+    received = trio.Event()
+    ended: list[type | None] = []
 
-    async def main() -> None:
+    def take(data: bytes) -> bool:
+        if data == b"failed":
+            raise ValueError(data)
+        if data == b"request":
+            received.set()
+        return False
+
+    async def hear(number: int) -> None:
+        try:
+            with scopes[number]:
+                await connections[number].hear(take)
+            ended.append(None)
+        except (ValueError, trio.ClosedResourceError) as error:
+            ended.append(type(error))
+
+    root = trio.lowlevel.current_root_task()
+    assert root is not None
+    system_tasks = root.child_nurseries[0].child_tasks
+    with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
-
-            def take(data: bytes) -> bool:
-                notes.append("take")
-                return True
-
-            def end() -> None:
-                notes.append("end")
-                if notes.count("take") == len(pairs):
-                    nursery.cancel_scope.cancel()
-
-            for near, _ in pairs:
-                nursery.start_soon(RealConnection(near, "client").hear, take)
-            with RealNetwork().rounds(lambda: notes.append("begin"), end):
+            for number in range(3):
+                nursery.start_soon(hear, number)
                 await trio.testing.wait_all_tasks_blocked()
-                for _, far in pairs:
-                    far.send(b"?")
-                await trio.sleep_forever()
-
-    try:
-        trio.run(main)
-    finally:
-        for one in (end for pair in pairs for end in pair):
-            one.close()
-    heard = "".join(note[0] for note in notes)
-    assert re.fullmatch("(bt+e)+", heard) and heard.count("t") == len(pairs)
+            assert root.child_nurseries[0].child_tasks == system_tasks
+            for number in range(leaving):
+                if how == "cancelled":
+                    scopes[number].cancel()
+                elif how == "closed":
+                    connections[number].close()
+                else:
+                    pairs[number][1].send(how.encode())
+            while len(ended) < leaving:
+                await trio.testing.wait_all_tasks_blocked()
+            assert ended == [{"closed": trio.ClosedResourceError, "failed": ValueError}.get(how)] * leaving
+            pairs[2][1].send(b"request")
+            await received.wait()
+            nursery.cancel_scope.cancel()
+    for connection, (_, far) in zip(connections, pairs, strict=True):
+        connection.close()
+        far.close()

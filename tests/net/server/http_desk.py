@@ -14,7 +14,6 @@ from tercet.core.mvcc.tally import Tally
 from tercet.core.rpc_errors import LEASE_NOT_FOUND
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.loop.saying import Saying
 from tercet.net.server.call import StreamCall, UnaryCall
 from tercet.net.server.faults import Http1Handler
 from tercet.net.world import Connection, World
@@ -74,7 +73,6 @@ class Node:
     machine: Machine = field(default_factory=Machine)
     read_error: Exception | None = None
     disk_watch: DiskWatch = field(default_factory=DiskWatch)
-    saying: Saying = field(default_factory=Saying)
 
     def database_size(self) -> tuple[int, int]:
         return (8192, 4096)

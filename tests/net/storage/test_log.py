@@ -50,16 +50,16 @@ async def test_appended_state_survives_reopening(world: World, folder: str) -> N
     assert found.fresh
     assert (found.hard_state, found.entries) == (HardState(), ())
     await storage.append(HardState(1, 2, 0), entries(1, 3))
-    storage.append_now(HardState(3, 0, 2), entries(2, 2, term=3))()
+    await storage.append(HardState(3, 0, 2), entries(2, 2, term=3))
     storage.close()
     assert await reopen(world, folder) == (HardState(3, 0, 2), (*entries(1, 1), *entries(2, 2, term=3)))
 
 
-async def test_the_log_rotates_through_segments_both_ways(world: World, folder: str) -> None:
+async def test_the_log_rotates_through_segments(world: World, folder: str) -> None:
     storage, _ = await Storage.open(world, folder, ME, segment_bytes=SMALL)
     for start in range(1, 200, 2):
         await storage.append(None, entries(start, 1, size=700))
-        storage.append_now(None, entries(start + 1, 1, size=700))()
+        await storage.append(None, entries(start + 1, 1, size=700))
     storage.close()
     names = [name for name in world.disk.list(folder + "/member/wal") if name.endswith(".wal")]
     assert len(names) >= 8

@@ -47,11 +47,7 @@ class Life:
     async def append_all(self, world: World) -> None:
         storage, _ = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
         for number in range(1, len(SIZES) + 1):
-            if number % 4 == 0:
-                storage.append_now(*batch(number))()
-                await world.clock.sleep(1e-6)  # the loop stood still until now: nobody has heard of it
-            else:
-                await storage.append(*batch(number))
+            await storage.append(*batch(number))
             self.acknowledged = number
         storage.close()
 
