@@ -31,6 +31,12 @@ KNOWN: Final = (
         about="https://github.com/etcd-io/etcd/issues/15220",
         remedy="--ignore-progress looks past it",
     ),
+    KnownFault(
+        checker="watch", words="progress regressed to",
+        series=(((3, 4, 0), (3, 4, 38)), ((3, 5, 0), (3, 5, 22)), ((3, 6, 0), (3, 6, 2))),
+        about="https://github.com/etcd-io/etcd/issues/20221",
+        remedy="--ignore-progress looks past it",
+    ),
     KnownFault(  # once that revision is compacted
         checker="watch", words=", its first, is missing",
         series=(((3, 4, 0), (3, 4, 34)), ((3, 5, 0), (3, 5, 16))),

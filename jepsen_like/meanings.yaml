@@ -15,7 +15,7 @@ own:
 watch:
   - A watch was told something wrong
   - Who watches a key is promised every change of it, once, complete and in order.
-  - "Bookmarkable: a progress notice for a revision comes after every change up to it, so that a client may go on from there."
+  - "Bookmarkable: a progress notification comes after every event up to its revision and never moves backward, so a client can resume from it."
   - "Resumable: a watch that begins at a past revision is told everything from there on."
   - "Reliable: nothing between the first and the last thing told is missing."
   - "Atomic: what one revision changed is told at once."

@@ -3,7 +3,8 @@
 Ordered: revisions never go back. Unique: no event twice. Atomic: all of a revision's events in one batch.
 Reliable: nothing between the start and the last thing heard is missing. Resumable: a watch from a past
 revision starts right there. Bookmarkable: a progress notification of revision R comes after every event up
-to R. With prev_kv, is_create and filters right.
+to R, and resuming at R + 1 repeats nothing: R is not below an earlier event or notification, and R + 1 is not
+below the start revision. With prev_kv, is_create and filters right.
 
 The reference is a replay of the answered writes and of what the search decided for unclaimed revisions.
 Where it had a choice (unknown writes that no answer tells apart) a watch event has already decided, since
@@ -104,6 +105,7 @@ def _violations(
         yield "reliable", f"it stays silent about revision {watch.owed}, after everything was healed", None
     yield from _order(watch)
     yield from _bookmarks(watch)
+    yield from _progress_regressions(watch)
     yield from _against_the_log(watch, log, compactions, closed=closed)
 
 
@@ -135,6 +137,23 @@ def _bookmarks(watch: Watch) -> Iterator[_Violation]:
             promised = max(promised, batch.revision)
 
 
+def _progress_regressions(watch: Watch) -> Iterator[_Violation]:
+    """Yield the progress notifications after which a client would resume at an earlier revision."""
+    first, reached = _first_revision(watch), 0
+    for batch in watch.batches:
+        if not batch.events:
+            text = f"progress regressed to revision {batch.revision}, below"
+            if batch.revision < reached:
+                yield "bookmarkable", f"{text} revision {reached}, which it had already reached", None
+            elif batch.revision + 1 < first:
+                yield "bookmarkable", f"{text} its start revision {first}", None
+        reached = max(reached, _heard(batch))
+
+
+def _first_revision(watch: Watch) -> int:
+    return watch.start_revision or watch.created_revision + 1
+
+
 def _too_early(promised: int, key: str, revision: int, then: str) -> str:
     """The same words whether the event still came or not: both have one cause."""
     return (
@@ -146,7 +165,7 @@ def _too_early(promised: int, key: str, revision: int, then: str) -> str:
 def _against_the_log(
     watch: Watch, log: list[Change], compactions: list[tuple[int, int]], *, closed: bool
 ) -> Iterator[_Violation]:
-    first = watch.start_revision or watch.created_revision + 1
+    first = _first_revision(watch)
     heard = max((_heard(batch) for batch in watch.batches), default=0)
     expected = [
         change

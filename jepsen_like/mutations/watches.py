@@ -1,4 +1,4 @@
-"""Planted bugs of watches: B26, B27, B28 and B34 of the bug zoo."""
+"""Planted bugs in watches, on the server and in the client."""
 
 from __future__ import annotations
 
@@ -51,6 +51,10 @@ def _b27() -> Iterator[None]:
         delattr(_Stream, _ASKED)
 
 
+def _progress_below_start() -> AbstractContextManager[None]:
+    return replaced(Watcher, "accepts_progress", lambda *_: True)
+
+
 def _first_kept_but_deletions(history: History, compacted: int) -> int:
     place = first_kept(history, compacted)
     while place < len(history) and history[place].mod_revision <= compacted and not history[place].version:
@@ -93,10 +97,18 @@ MUTATIONS = (
     ),
     Mutation(
         "B27",
-        "etcd 15220, 20221",
+        "etcd 15220",
         "A request for progress is answered at once, whatever the stream's watches are still owed.",
         "a watch of the past, and a request for progress before it has caught up",
         _b27,
+        world="simulated",
+    ),
+    Mutation(
+        "progress-below-start",
+        "Tercet, etcd 20221",
+        "A watch receives progress notifications below its start revision.",
+        "a watch from a future revision, or one that resumes on a lagging member",
+        _progress_below_start,
         world="simulated",
     ),
     Mutation(

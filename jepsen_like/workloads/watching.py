@@ -92,8 +92,7 @@ class Follower:
         """Begin once more, on a connection that nothing has broken, and wait until that revision was heard
         of; when it is not, the newest watch is reported as silent."""
         self._due = revision
-        if self.limited:
-            self._go_on()  # nobody can ask for progress: who has heard of it hears no more
+        self._go_on()  # a watch that resumes after the newest revision receives nothing, not even progress
         self._leave.cancel()
         with self.setting.world.clock.timeout(_LAST_SECONDS * self.setting.patience) as scope:
             await self._heard.wait()
@@ -164,10 +163,15 @@ class Follower:
         return max(self.next - self.draw.randrange(200), 2)
 
     def _start(self) -> int:
-        """Now, the past, the edge of what is compacted, or the future."""
+        """Draw a start revision: now, the past, the compaction boundary, or the future.
+
+        The final stream has no future watch, which would suppress requested progress for the whole stream.
+        """
         draw, newest = self.draw, self.recorder.newest
         gone = self.recorder.oldest
-        return draw.choice((0, 0, max(newest - draw.randrange(100), 1), gone + draw.randrange(2), newest + 5))
+        past = max(newest - draw.randrange(100), 1)
+        start = draw.choice((0, 0, past, gone + draw.randrange(2), newest + 5))
+        return min(start, self._due) if self._due else start
 
     async def _ask_for_progress(self, call: Call) -> None:
         pause = 0 if self.draw.random() < 0.3 else self.draw.randrange(50, 2000)

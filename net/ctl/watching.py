@@ -86,5 +86,5 @@ class AnswerWatch:
         start = self._create.start_revision
         if answer.events:
             self._create.start_revision = answer.events[-1].kv.mod_revision + 1
-        elif not start:
-            self._create.start_revision = answer.header.revision + 1
+        elif not start or not (answer.created or answer.canceled):  # created "from now", or progress
+            self._create.start_revision = max(start, answer.header.revision + 1)

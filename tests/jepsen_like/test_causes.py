@@ -48,6 +48,8 @@ def test_runs_that_differ_in_names_and_numbers_only_have_one_cause() -> None:
         ("3.4.25", "watch", "is not bookmarkable: a progress notice said ...", ""),
         ("3.5.1", "watch", "is not reliable: 'a' at revision 3 is missing", ""),
         ("3.4.23", "watch", "the deletion of 'a' at revision 3, its first, is missing", "before 3.4.34"),
+        ("3.6.1", "watch", "is not bookmarkable: progress regressed to ...", "before 3.6.2"),
+        ("3.7.4", "watch", "is not bookmarkable: progress regressed to ...", ""),
         ("", "watch", "is not bookmarkable: a progress notice said ...", ""),
     ],
 )

@@ -106,6 +106,30 @@ def test_a_progress_notice_before_its_events_is_one_cause_whether_they_come_or_n
     assert never.endswith("that never came")
 
 
+@pytest.mark.parametrize(
+    ("recorded", "bound"),
+    [
+        (watch(WatchBatch(90, 3), start_revision=5), "its start revision 5"),
+        (watch(WatchBatch(90, 2), start_revision=0, created_revision=3), "its start revision 4"),
+        (watch(*batches(*EVENTS[:2]), WatchBatch(200, 2)), "revision 3, which it had already reached"),
+        (
+            watch(*batches(*EVENTS[:2]), WatchBatch(200, 4), WatchBatch(201, 3)),
+            "revision 4, which it had already reached",
+        ),
+    ],
+)
+def test_progress_that_moves_the_resume_revision_backward_is_invalid(recorded: Watch, bound: str) -> None:
+    reason = check(recorded)
+    assert "not bookmarkable: progress regressed" in reason
+    assert reason.endswith(bound)
+
+
+def test_progress_that_keeps_the_resume_revision_is_valid() -> None:
+    assert check(watch(WatchBatch(90, 4), start_revision=5)) == ""
+    assert check(watch(WatchBatch(90, 3), start_revision=0, created_revision=3)) == ""
+    assert check(watch(*batches(*EVENTS[:2]), WatchBatch(200, 3), WatchBatch(201, 3))) == ""
+
+
 def test_who_does_not_believe_progress_notices_sees_what_else_is_wrong() -> None:
     early = History(OPERATIONS, (watch(WatchBatch(90, 5), *batches(*EVENTS)),))
     assert check_history(early).verdict == "invalid"

@@ -2,8 +2,12 @@
 
 Two tasks serve a stream: the handler reads requests, the sender writes responses. The sender goes round the
 watchers that are owed something, one response each, so a watcher that reads a long past does not starve the
-others. Answers to requests go first, in order; a progress answer goes only when no watcher of the stream is
-owed anything, so the revision it names is never ahead of an event (etcd 15220).
+others. Responses to requests go first, in order.
+
+Clients resume after the revision of a progress notification, so it has two bounds. It is sent only when the
+watchers that it covers have no pending events (etcd issue 15220). It is dropped while the store is below the
+start revision of one of them (etcd issue 20221), as when a client resumes on a lagging member. A periodic
+notification covers one watcher; a requested one covers all watchers of the stream.
 """
 
 from __future__ import annotations
@@ -266,6 +270,7 @@ class _Stream:
             return
         watcher = Watcher(
             request.watch_id or self._free_id(), key, end, request.start_revision or store.revision + 1,
+            start_revision=request.start_revision,
             no_put=rpc.WatchCreateRequest.NOPUT in request.filters,
             no_delete=rpc.WatchCreateRequest.NODELETE in request.filters,
             prev_kv=request.prev_kv, fragment=request.fragment, progress_notify=request.progress_notify,
@@ -323,8 +328,9 @@ class _Stream:
                 await self._send_turn(self._ready.pop(next(iter(self._ready))))
             elif self._progress_asked:
                 self._progress_asked = False
-                header = self._answers.header(self._hub.store().revision)
-                await self._call.send(header + rpc.WatchResponse(watch_id=-1).SerializeToString())
+                revision = self._hub.store().revision
+                if all(watcher.accepts_progress(revision) for watcher in self._watchers.values()):
+                    self._answer(revision, rpc.WatchResponse(watch_id=-1))
             else:
                 self._wakeup = trio.Event()
                 await self._wakeup.wait()
@@ -388,10 +394,11 @@ class _Stream:
     def _told(
         self, watcher: Watcher, store: Store, events: list[Event], revision: int
     ) -> Steps[list[bytes]]:
-        """What tells a watcher of these events, or of progress; it queues up again if there is more."""
+        """Return the responses for these events, or for progress; requeue the watcher if more is pending."""
         progress = watcher.progress_due and not watcher.lagging and not events
         if progress:
             watcher.progress_due = False
+            progress = watcher.accepts_progress(revision)
         if watcher.owed:
             self._ready[watcher.id] = watcher
         if not events and not progress:

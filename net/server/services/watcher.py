@@ -27,23 +27,25 @@ class Watcher:
 
     Args:
         end: exclusive; None: unbounded.
-        next_revision: the first revision not told yet.
+        next_revision: the first revision that has not been sent yet.
+        start_revision: as requested; 0: the watch starts after the revision at which it was created.
         no_put: leave out puts; ``no_delete`` likewise.
     """
 
     __slots__ = (
         "_pending", "_pending_bytes", "end", "fragment", "id", "lagging", "next_revision", "no_delete",
-        "no_put", "prev_kv", "progress_due", "progress_notify", "quiet", "start",
+        "no_put", "prev_kv", "progress_due", "progress_notify", "quiet", "start", "start_revision",
     )
 
     def __init__(
-        self, watch_id: int, start: bytes, end: bytes | None, next_revision: int, *,
+        self, watch_id: int, start: bytes, end: bytes | None, next_revision: int, *, start_revision: int,
         no_put: bool, no_delete: bool, prev_kv: bool, fragment: bool, progress_notify: bool,
     ) -> None:
         self.id = watch_id
         self.start = start
         self.end = end
         self.next_revision = next_revision
+        self.start_revision = start_revision
         self.no_put = no_put
         self.no_delete = no_delete
         self.prev_kv = prev_kv
@@ -64,6 +66,14 @@ class Watcher:
     def pending(self) -> int:
         """Events that wait to be sent."""
         return len(self._pending)
+
+    def accepts_progress(self, revision: int) -> bool:
+        """Return whether a progress notification may carry ``revision``: not below the start revision.
+
+        A client resumes after the revision of the last notification, so a lower one would make it receive
+        events from before its start, or receive them twice (etcd issue 20221).
+        """
+        return revision >= self.start_revision
 
     def is_outrun(self, store: Store) -> bool:
         """Whether a compaction has taken something that it is still to be told."""

@@ -241,8 +241,9 @@ def test_a_watcher_is_told_of_large_values_that_are_on_disk_in_bounded_pieces() 
     store.settle(store.take_fresh()[0])
     store.resident.limit = 4_000_000
     watcher = Watcher(
-        1, b"", None, 2, no_put=False, no_delete=False, prev_kv=False, fragment=False, progress_notify=False
-    )
+        1, b"", None, 2, start_revision=2,
+        no_put=False, no_delete=False, prev_kv=False, fragment=False, progress_notify=False,
+    )  # fmt: skip
     told: list[int] = []
     while watcher.lagging:
         events, _ = watcher.take(store)

@@ -322,6 +322,38 @@ def test_quiet_watches_that_asked_for_it_hear_of_progress() -> None:
     with_desk(test)
 
 
+@pytest.mark.parametrize("periodic", [False, True])
+def test_progress_is_withheld_until_the_store_reaches_the_start_revision(periodic: bool) -> None:
+    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+        nursery.start_soon(desk.services.watch.run, 10.0)
+        stream = desk.open(nursery, "Watch/Watch")
+        await started(stream, create(b"other"))  # a requested notification covers both watches
+        await started(stream, create(start_revision=4, progress_notify=periodic))
+        for revision in (2, 3, 4):
+            desk.put(b"x")
+            if not periodic:
+                stream.request(PROGRESS)
+            await desk.world.clock.sleep(11)
+            assert stream.unread() == (revision == 4)
+        response = await stream.response()
+        assert (response.watch_id, response.header.revision) == (1 if periodic else -1, 4)
+
+    with_desk(test)
+
+
+def test_requested_progress_resumes_when_the_future_watch_is_cancelled() -> None:
+    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+        stream = desk.open(nursery, "Watch/Watch")
+        await started(stream, create())
+        await started(stream, create(start_revision=9))
+        stream.request(cancel(1))
+        assert (await stream.response()).canceled
+        stream.request(PROGRESS)
+        assert (await stream.response()).header.revision == 1
+
+    with_desk(test)
+
+
 def test_large_responses_come_in_fragments_only_when_allowed() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"k%d" % n, value=b"v" * 300)) for n in range(9)]
@@ -466,9 +498,12 @@ def test_a_client_that_resumes_where_it_was_hears_everything_once(steps: list[st
         stream = desk.open(nursery, "Watch/Watch", window=window)
         position = (await started(stream, create())).header.revision
         found: list[int] = []
+        start = 0
 
         async def read() -> None:
             nonlocal position
+            if desk.member.machine.revision < start:  # no event and no progress yet
+                return
             stream.request(PROGRESS)
             while (response := await stream.response()).events:
                 found.extend(revision for _, revision, _ in told(response))
@@ -485,7 +520,8 @@ def test_a_client_that_resumes_where_it_was_hears_everything_once(steps: list[st
                 await desk.world.clock.sleep(0.01)
             else:
                 stream = desk.open(nursery, "Watch/Watch", window=window)
-                await started(stream, create(start_revision=position + 1))
+                start = position + 1
+                await started(stream, create(start_revision=start))
         await read()
         assert found == list(range(2, desk.member.machine.revision + 1))
 
