@@ -23,7 +23,10 @@ HEADER: Final = Layout(">BQQ")
 
 
 class Command(IntEnum):
-    """What an entry asks for; the number is stored in logs and never changes its meaning."""
+    """The kind of an entry. The number is stored in logs and is never reused.
+
+    A new command needs a new apply version: add it to ``core.apply_version.INTRODUCED_IN``.
+    """
 
     PUT = 1
     DELETE_RANGE = 2
@@ -39,6 +42,7 @@ class Command(IntEnum):
     DOWNGRADE = 12
     MACHINE_CALL = 13  # 13 and 14: core.custom.machines
     MACHINES_OF_MEMBER = 14
+    APPLY_VERSION = 18  # core.apply_version
     AS_USER = 19  # wraps another command; 20 to 36: core.auth.commands
     MEMBER_ADD = 45  # 45 to 54: core.members
     MEMBER_REMOVE = 46

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from .custom.definition import Definition
+from .data_format import DATA_FORMAT, UNVERSIONED, check_format
 from .errors import Corruption
 from .machine import Machine
 from .members import Members
@@ -59,14 +60,23 @@ class Loaded(msgspec.Struct):
 
 
 def encode_meta(meta: Meta) -> bytes:
-    """The value of the row in ``meta``."""
-    return msgspec.msgpack.encode(meta)
+    """Return the row in ``meta``: the format version in decimal, a newline, and the fields in msgpack."""
+    return b"%d\n" % DATA_FORMAT + msgspec.msgpack.encode(meta)
 
 
 def decode_meta(row: bytes) -> Meta:
-    """Raises ``Corruption``: it is no such row."""
+    """Decode the row in ``meta``.
+
+    Raises:
+        UnsupportedFormat: the backend has another format version.
+        Corruption: the row is malformed.
+    """
+    version, _, fields = row.partition(b"\n")
     try:
-        return msgspec.msgpack.decode(row, type=Meta)
+        if not version.isdigit():
+            msgspec.msgpack.decode(row, type=Meta)  # an unversioned row has only the fields
+        check_format(version if version.isdigit() else UNVERSIONED, "the backend")
+        return msgspec.msgpack.decode(fields, type=Meta)
     except msgspec.MsgspecError as problem:
         raise Corruption(f"the backend's meta row cannot be decoded: {problem}") from problem
 
@@ -76,12 +86,14 @@ def load_members(rows: Rows) -> tuple[Meta | None, Members]:
 
     Raises:
         Corruption: the rows make no sense.
+        UnsupportedFormat: the backend has another format version.
     """
     members, row = Members(), rows.get(META_BUCKET, META_KEY)
+    meta = None if row is None else decode_meta(row)
     for bucket, load in members.loaders().items():
         for key, value in rows.scan(bucket):
             load(key, value)
-    return None if row is None else decode_meta(row), members
+    return meta, members
 
 
 def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> Loaded:
@@ -92,6 +104,8 @@ def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> Loaded:
 
     Raises:
         Corruption: the rows make no sense.
+        UnsupportedFormat: the backend has another format version.
+        CannotApply: this build does not support the apply version of the rows.
     """
     machine, chunks = Machine(custom), ChunkMap()
     row = rows.get(META_BUCKET, META_KEY)

@@ -1,8 +1,9 @@
 """The replicated state machine: everything members agree about, moved on by one log entry at a time.
 
 ``apply(entry)`` is a function of the state and the entry alone: no clock, no chance, nothing that differs
-from member to member, so after the same index every member answers and hashes alike. It never raises for
-what an entry says: what cannot be done becomes the ``error`` of its ``Outcome``.
+from member to member, so after the same index every member answers and hashes alike. A request that
+fails becomes the ``error`` of its ``Outcome``. An entry that this build does not understand raises
+``CannotApply`` instead, because other members may apply it (``core.apply_version``).
 
 An entry that takes long is applied in steps (``begin``), so that a member that deletes a million keys does
 not miss its heartbeats. Reading goes on between the steps, and sees nothing of it before the last one.
@@ -20,13 +21,14 @@ from google.protobuf.message import DecodeError
 
 from . import rpc_errors, whole
 from .alarms import Alarm, Alarms
-from .auth.commands import AuthCommands, refusal, unwrap
+from .apply_version import INTRODUCED_IN, ApplyVersion
+from .auth.commands import AUTH_COMMANDS, AuthCommands, refusal, unwrap
 from .auth.store import AuthStore
 from .auth.values import NOBODY
 from .command import COUNTED_BY_V2, HEADER, Command, Handled, Outcome, encode_command
 from .custom.definition import Definition
 from .custom.machines import Machines
-from .errors import Corruption
+from .errors import CannotApply, Corruption
 from .lease.commands import LeaseCommands
 from .lease.lessor import Lessor
 from .members import Members
@@ -45,7 +47,10 @@ from .versions import Versions
 from .wire.proto import machines_pb2 as machines
 from .wire.proto import rpc_pb2 as rpc
 
-__all__ = ["Alarm", "Command", "Handled", "Machine", "Outcome", "encode_command"]
+__all__ = [
+    "KNOWN_COMMANDS", "Alarm", "Command", "Handled", "Machine", "Outcome", "encode_command",
+    "is_known_command",
+]  # fmt: skip
 
 #: For each entry: Python takes 0.1 µs to find a member of an Enum.
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
@@ -72,6 +77,7 @@ class Machine:
             change=self.change, advance=self._advance_in_pages, term=lambda: self.applied_term,
         )
         self.members = Members(self.change)
+        self.apply_version = ApplyVersion(self.members, self.change)
         self.auth = AuthStore(self.change)
         self.v2 = V2Store()
         self.custom = Machines(custom, self.members, self.change, lambda: self.applied_index)
@@ -85,6 +91,7 @@ class Machine:
             Command.COMPACTION: self._compact,
             Command.ALARM: self._alarms.handle,
             **self.versions.handlers(),
+            **self.apply_version.handlers(),
             **self._leases.handlers(),
             **self.members.handlers(),
             **self.custom.handlers(),
@@ -182,7 +189,8 @@ class Machine:
 
         Raises:
             Corruption: the entry does not follow the last one, or is too short to be a command.
-            CannotApply: it calls a machine of users that this member does not have.
+            CannotApply: this build lacks the entry's command, the apply version that it activates, or the
+                user state machine that it calls. The entry is not applied.
         """
         if entry.index != self.applied_index + 1:
             raise Corruption(f"entry {entry.index} cannot follow {self.applied_index}")
@@ -204,12 +212,20 @@ class Machine:
                 kind, payload = self._admit(kind, payload)
             handler = self._handlers.get(kind)
             if handler is None:
-                raise rpc_errors.unknown_request(f"unknown command {kind}")
+                raise CannotApply(
+                    f"entry {entry.index} has command {kind}, which this build does not know: "
+                    "use a newer build of Tercet"
+                )
+            if kind in INTRODUCED_IN and (rejection := self.apply_version.rejection(kind)):
+                raise rejection
             if self._alarms.raised:
                 self._alarms.refuse(kind, payload)
             handled = handler(payload)
         except RpcError as refused:
             error = refused.with_traceback(None)
+        except CannotApply:
+            self.applied_index, self.applied_term = entry.index - 1, before
+            raise
         except DecodeError:
             error = rpc_errors.undecodable(f"command {kind}")
         else:
@@ -344,6 +360,7 @@ class Machine:
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
         """Who takes back the rows of each bucket, as ``change`` noted them, before the first entry."""
         return {
+            **self.apply_version.loaders(),  # first: other rows may be unreadable in an unsupported version
             "lease": self._leases.load,
             "alarm": self._alarms.load,
             "cluster": self.versions.load,
@@ -388,6 +405,19 @@ class Machine:
         machine = cls()
         whole.unpack_into(machine, data)
         return machine
+
+
+#: Every command that has a handler. ``AS_USER`` only wraps one of them.
+KNOWN_COMMANDS: Final = frozenset((*Command, *AUTH_COMMANDS.values())) - {_AS_USER}
+
+
+def is_known_command(data: bytes) -> bool:
+    """Return whether an entry's data has a complete header and a command that this build can apply."""
+    if len(data) < HEADER.size:
+        return False
+    if data[0] == _AS_USER and len(data) > HEADER.size:
+        return data[HEADER.size] in KNOWN_COMMANDS  # the first byte of the envelope
+    return data[0] in KNOWN_COMMANDS
 
 
 def _command_of(entry: Entry) -> bytes:

@@ -237,5 +237,5 @@ def unimplemented(service: str, method: str) -> RpcRejected:
 
 
 def unknown_request(detail: str) -> RpcRejected:
-    """The answer to a request whose meaning is not known, e.g. a log command of a newer version."""
+    """The answer to a request whose meaning is not known."""
     return RpcRejected(Status.UNIMPLEMENTED, f"etcdserver: {detail}")

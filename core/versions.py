@@ -2,7 +2,8 @@
 
 The version is what all members can do. It rises when the last member has been upgraded, and falls by one
 minor step when a downgrade was asked for and the last member has been replaced; who decides that is
-``net.versions``. Data is kept in one form whatever the version is, so nothing else hangs on it.
+``net.upkeep.versions``. It affects neither storage (``core.data_format``) nor what entries do
+(``core.apply_version``).
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from typing import Protocol
 import msgspec
 
 from .alarms import Alarm
+from .apply_version import INITIAL, ApplyVersion, check_supported
 from .auth.store import AuthStore, Row
 from .custom.machines import Machines
 from .errors import Corruption
@@ -31,6 +32,7 @@ class Whole(Protocol):
     members: Members
     auth: AuthStore
     versions: Versions
+    apply_version: ApplyVersion
     v2: V2Store
     custom: Machines
 
@@ -52,6 +54,7 @@ class _Whole(msgspec.Struct, array_like=True):
     downgrade: str = ""
     v2: Dump = msgspec.field(default_factory=Dump)
     custom: list[tuple[str, bytes, bytes]] = []
+    apply_version: int = INITIAL
 
 
 def pack(machine: Whole) -> bytes:
@@ -64,7 +67,7 @@ def pack(machine: Whole) -> bytes:
     whole = _Whole(
         machine.applied_index, machine.applied_term, store.revision, store.compacted, _records(store), leases,
         list(machine.alarms), machine.versions.cluster, *machine.members.dump(), machine.auth.rows(),
-        machine.versions.downgrade, machine.v2.dump(), machine.custom.rows(),
+        machine.versions.downgrade, machine.v2.dump(), machine.custom.rows(), machine.apply_version.active,
     )
     return msgspec.msgpack.encode(whole)
 
@@ -83,11 +86,14 @@ def unpack_into(machine: Whole, data: bytes) -> None:
 
     Raises:
         Corruption: these bytes are no whole state.
+        CannotApply: this build does not support the state's apply version.
     """
     try:
         whole = msgspec.msgpack.decode(data, type=_Whole)
     except msgspec.MsgspecError as error:
         raise Corruption(f"the snapshot cannot be decoded: {error}") from error
+    check_supported(whole.apply_version, "the snapshot")
+    machine.apply_version.active = whole.apply_version
     machine.applied_index, machine.applied_term = whole.applied_index, whole.applied_term
     machine.store.load(whole.revision, whole.compacted, whole.records)
     for lease in whole.leases:

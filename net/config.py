@@ -130,6 +130,7 @@ class MemberConfig:
     discovery_srv: str = ""  # DNS domain whose SRV records name the first members
     discovery_srv_name: str = ""
     reported_version: str = "3.4.35"
+    max_apply_version: int = 0  # the newest apply version to announce; 0: the newest that is supported
     log_level: str = "info"
     log_outputs: tuple[str, ...] = ("default",)
     log_rotation: Rotation | None = None  # of a log file; None: it grows for ever

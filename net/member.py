@@ -47,11 +47,13 @@ from .startup.dns import discover
 from .startup.meeting import meet
 from .startup.recovery import recover
 from .startup.restore import check_restored
+from .storage.data_format import check_directory
 from .storage.keeper import Keeper
 from .telemetry.metrics import Metrics
 from .telemetry.recorder import Recorder
 from .telemetry.tracing import Tracer
 from .tls.context import peer_client_tls
+from .upkeep.apply_version import ApplyVersionMonitor
 from .upkeep.compactor import Compactor
 from .upkeep.corruption import CorruptionCheck
 from .upkeep.versions import VersionWatch
@@ -88,7 +90,8 @@ async def run_member(
         OSError: An address cannot be listened on.
         Rejected: The data directory is in use, belongs to somebody else, or was lost (``net.bootstrap``).
         Corruption: The log cannot be trusted, or the disk failed.
-        CannotApply: The log calls a user's machine that this member does not have.
+        UnsupportedFormat: The data directory has another format version; nothing was modified.
+        CannotApply: This member lacks the cluster's apply version, a command or a user's state machine.
         ValueError: The configuration contradicts itself.
     """
     try:
@@ -105,6 +108,7 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
         listeners = Listeners(world)
         resources.callback(world.probe.log, "info", "closed etcd server", name=config.name)
         resources.callback(listeners.close)
+        check_directory(world.disk, config.data_dir, config.log_folder)
         config = await discover(world, with_own_certificates(world, config))
         config = await meet(world, config)
         check_restored(world, config.data_dir)
@@ -128,6 +132,7 @@ class _Member:
             world, node, config.auto_compaction_mode, config.auto_compaction_retention
         )
         self._versions = VersionWatch(world, node, config.reported_version, config.downgrade_check_time)
+        self._apply_version = ApplyVersionMonitor(world, node, config.max_apply_version)
         self._corruption = CorruptionCheck(
             world, node, config.corrupt_check_time,
             config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0,
@@ -292,6 +297,7 @@ class _Member:
                     nursery.start_soon(keep_version, self._world, self._config, self.node)
                     nursery.start_soon(publish_machines, self._world, self.node)
                     nursery.start_soon(self._versions.run)
+                    nursery.start_soon(self._apply_version.run)
                     peers, make_room = self._peer_server.serve, self._peer_server.drop_a_stranger
                     for listener in listeners.peer:
                         nursery.start_soon(listeners.peer_places.fill, listener, peers, make_room)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from tercet.core import raft, rpc_errors
+from tercet.core.apply_version import INTRODUCED_IN
 from tercet.core.machine import Alarm, Machine
 from tercet.core.members import MemberCommand, MemberView, conf_change
 from tercet.core.raft.types import Role, TransferLeader
@@ -138,6 +139,9 @@ class Node(CoreLoop):
         """
         size = len(payload)
         applier = self._applier
+        if kind in INTRODUCED_IN and (error := self.machine.apply_version.rejection(kind)):
+            done(error)
+            return
         if size > self._room or applier.waiting_bytes + size > self.limits.waiting_bytes:
             done(self._refusal(size))
             return
@@ -232,6 +236,8 @@ class Node(CoreLoop):
 
         if self._stopped:
             raise rpc_errors.STOPPED.with_traceback(None)
+        if rejection := self.machine.apply_version.rejection(kind):
+            raise rejection
         self._proposing.entries.append(self._register(kind, len(payload), done, None) + payload)
         if self._bed.task is not None:
             self._bed.wake()

@@ -19,7 +19,8 @@ from typing import Final
 
 import trio
 
-from tercet.core import __version__
+from tercet.core import __version__, apply_version
+from tercet.core.data_format import DATA_FORMAT
 from tercet.core.errors import TercetError
 
 from .address import read_url
@@ -125,7 +126,8 @@ def _run(
         metrics.registry.register(CollectorPauses())
     world.probe.log(
         "info", "starting tercet", version=__version__, python=sys.version.split()[0], name=config.name,
-        data_dir=config.data_dir,
+        data_dir=config.data_dir, data_format=DATA_FORMAT,
+        apply_versions=apply_version.describe(apply_version.SUPPORTED),
     )  # fmt: skip
     for warning in startup.warnings:
         world.probe.log("warn", warning)

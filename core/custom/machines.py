@@ -26,7 +26,7 @@ from .code import contradicts, is_code
 from .definition import Definition, Function
 from .state import State
 from .table import older_than_the_log
-from .together import CALLS_MAX, SEVERAL, TOGETHER, calls_in
+from .together import CALLS_MAX, TOGETHER, calls_in
 
 __all__ = ["Machines", "NotEverywhere", "renumbered_rows", "restored_rows", "saved_rows"]
 
@@ -102,7 +102,7 @@ class Machines:
         """What this member has: machines with their versions, each method and each code with 1."""
         found = {one.name: one.version for one in self.definitions.values()}
         if found:
-            found.update(dict.fromkeys(SEVERAL, 1))
+            found[TOGETHER] = 1
         for one in self.definitions.values():
             found.update(dict.fromkeys((*one.codes, *(f"{one.name}.{method}" for method in one.methods)), 1))
         return dict(sorted(found.items()))
@@ -193,7 +193,7 @@ class Machines:
 
     def _call(self, payload: bytes) -> tuple[bytes, Delta]:
         request = rpc.CallRequest.FromString(payload)
-        if request.machine in SEVERAL:
+        if request.machine == TOGETHER:
             return self._call_together(calls_in(request)), ()
         key = request.machine, request.method, request.version
         state, function = self._ready.get(key) or self._prepare(*key)

@@ -31,6 +31,7 @@ def state_of(machine: Machine) -> EtcdState:
         compacted=machine.store.compacted,
         cluster_version=machine.cluster_version,
         downgrade=machine.downgrade,
+        apply_version=machine.apply_version.active,
         leases=[
             StoredLease(lease.id, lease.ttl, lease.remaining)
             for lease in sorted(machine.lessor, key=lambda lease: lease.id)

@@ -93,6 +93,7 @@ class Restored:
 def _machine_of(state: EtcdState, members: Sequence[MemberView]) -> Machine:
     """A machine without keys that has the rest of the state, as if it had been asked for it."""
     machine = Machine()
+    machine.apply_version.adopt(state.apply_version, "the snapshot")
     asked = [(_addition(member), EntryKind.CONF_CHANGE) for member in members]
     requests = (encode_command(command, 0, 0, request) for command, request in _requests(state))
     asked += [(request, EntryKind.NORMAL) for request in requests]

@@ -2,9 +2,9 @@
 
 Ten buckets in the root: ``key`` (every revision of every key), ``lease``, ``alarm``, ``members``,
 ``members_removed``, ``cluster`` (its version), ``auth``, ``authUsers``, ``authRoles`` and ``meta``
-(applied index and compaction). The forms are those of etcd 3.4, which later versions read. A cluster with
-state machines of users has one more, ``tercetMachines``, and one with keys of API 2 has ``tercetV2``; etcd
-leaves both alone.
+(applied index and compaction). The forms are those of etcd 3.4, which later versions read. Tercet adds
+``tercet`` (format and apply version) and, when they have content, ``tercetMachines`` (user state machines)
+and ``tercetV2`` (the v2 store). etcd ignores all three.
 
 The name of an entry of ``key`` is its revision: main and sub in eight bytes each, big-endian, joined by
 ``_``, and a ``t`` after a deletion. Its value is a ``mvccpb.KeyValue``, of a deletion the key alone.
@@ -19,6 +19,8 @@ from typing import TypeAlias
 import msgspec
 from google.protobuf.message import DecodeError
 
+from ..apply_version import INITIAL
+from ..data_format import DATA_FORMAT, check_format
 from ..mvcc.record import Record
 from ..versions import read_version_rows, version_rows
 from ..wire.proto import auth_pb2, kv_pb2, stored_pb2
@@ -26,8 +28,9 @@ from ..wire.proto import rpc_pb2 as rpc
 from .bbolt import DamagedDatabase
 
 __all__ = [
-    "BUCKETS", "MACHINES", "V2_STORE", "Entries", "EtcdState", "StoredAuth", "StoredLease", "StoredMember",
-    "decode_record", "decode_state", "encode_place", "encode_state", "key_entries", "key_entry",
+    "BUCKETS", "MACHINES", "V2_STORE", "VERSIONS", "Entries", "EtcdState", "StoredAuth", "StoredLease",
+    "StoredMember", "decode_record", "decode_state", "encode_place", "encode_state", "key_entries",
+    "key_entry", "read_versions",
 ]
 
 #: All buckets of the root, in order.
@@ -35,6 +38,9 @@ BUCKETS = (
     b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"key", b"lease", b"members",
     b"members_removed", b"meta",
 )  # fmt: skip
+
+#: Tercet's format version and apply version, in decimal. A file without this bucket is read as etcd's.
+VERSIONS = b"tercet"
 
 #: What users' own machines hold (``custom.machines.saved_rows``); only there when they hold something.
 MACHINES = b"tercetMachines"
@@ -84,6 +90,7 @@ class EtcdState(msgspec.Struct, frozen=True, kw_only=True):
     compacted: int = -1  # -1: never
     cluster_version: str = ""  # "": not yet decided
     downgrade: str = ""  # "": none is under way
+    apply_version: int = INITIAL
     leases: Sequence[StoredLease] = ()
     alarms: Sequence[tuple[int, int]] = ()  # member and kind, ascending
     members: Sequence[StoredMember] = ()
@@ -165,7 +172,8 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
         b"meta": meta,
     }
     buckets = [(name, keys if name == b"key" else _fixed(sorted(small[name]))) for name in BUCKETS]
-    ours = ((MACHINES, state.machines), (V2_STORE, state.v2))
+    versions = [(b"applyVersion", b"%d" % state.apply_version), (b"formatVersion", b"%d" % DATA_FORMAT)]
+    ours = ((VERSIONS, _fixed(versions)), (MACHINES, state.machines), (V2_STORE, state.v2))
     return buckets + [(name, entries) for name, entries in ours if entries is not None]
 
 
@@ -176,6 +184,27 @@ def _fixed(entries: list[tuple[bytes, bytes]]) -> Entries:
 def _encode_lease(lease: StoredLease) -> tuple[bytes, bytes]:
     stored = stored_pb2.Lease(ID=lease.id, TTL=lease.ttl, remaining_TTL=lease.remaining)
     return _SIGNED.pack(lease.id), stored.SerializeToString()
+
+
+def read_versions(entries: Iterable[tuple[bytes, bytes]]) -> int:
+    """Check the entries of the bucket ``VERSIONS`` and return the apply version; ``INITIAL`` if it is empty.
+
+    Raises:
+        UnsupportedFormat: the file has another format version.
+        DamagedDatabase: a version is missing or not a number.
+    """
+    found = dict(entries)
+    if not found:
+        return INITIAL
+    check_format(_version(found, b"formatVersion"), "the snapshot")
+    return _version(found, b"applyVersion")
+
+
+def _version(entries: Mapping[bytes, bytes], key: bytes) -> int:
+    value = entries.get(key, b"")
+    if not value.isdigit() or len(value) > 9:
+        raise DamagedDatabase(f"the snapshot's {key.decode()} is not a number: {value[:20]!r}")
+    return int(value)
 
 
 def decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> EtcdState:
@@ -208,6 +237,7 @@ def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etc
         compacted=max(_revision(meta.get(name)) for name in (b"finishedCompactRev", b"scheduledCompactRev")),
         cluster_version=version,
         downgrade=downgrade,
+        apply_version=read_versions(entries(VERSIONS)),
         leases=[_decode_lease(key, value) for key, value in entries(b"lease")],
         alarms=sorted((alarm.memberID, int(alarm.alarm)) for alarm in alarms),
         members=[msgspec.json.decode(value, type=StoredMember) for _, value in entries(b"members")],

@@ -14,13 +14,23 @@ from typing import Final
 
 import google_crc32c
 
+from ..apply_version import check_supported
 from ..mvcc.record import Record, make_record, make_tombstone
 from ..v2.saved import restored_store
 from ..v2.store import V2Store
 from .bbolt import Database, DatabaseWriter, Read
 from .bbolt.format import Meta
 from .bbolt.reader import Bucket
-from .schema import MACHINES, V2_STORE, Entries, EtcdState, decode_record, decode_state
+from .schema import (
+    MACHINES,
+    V2_STORE,
+    VERSIONS,
+    Entries,
+    EtcdState,
+    decode_record,
+    decode_state,
+    read_versions,
+)
 
 __all__ = ["HASH_BYTES", "DatabaseHash", "Export", "Import", "SnapshotStatus", "has_hash", "snapshot_status"]
 
@@ -97,11 +107,14 @@ class Import:
 
     Raises:
         DamagedDatabase: here and in every method, when the file is not what it should be.
+        UnsupportedFormat, CannotApply: this build does not support the file's format or apply version.
     """
 
     def __init__(self, read: Read, size: int) -> None:
         self._database = Database(read, size)
         self._buckets = dict(self._database.buckets())
+        if VERSIONS in self._buckets:
+            check_supported(read_versions(self._buckets[VERSIONS].items()), "the snapshot")
 
     def buckets(self) -> Iterator[tuple[bytes, Bucket]]:
         """All buckets by name, as they are."""
@@ -173,10 +186,10 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
 
 class DatabaseHash:
     """The number that etcd's ``Hash`` gives for a database of these buckets: CRC-32C over the buckets'
-    names and all entries, but for the applied index."""
+    names and all entries, except for the applied index and Tercet's version numbers."""
 
     def __init__(self, buckets: Sequence[tuple[bytes, Entries]]) -> None:
-        self._buckets = buckets
+        self._buckets = [bucket for bucket in buckets if bucket[0] != VERSIONS]
         self.value = 0  # known once ``compute`` is at its end
 
     def compute(self) -> Iterator[None]:

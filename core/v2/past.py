@@ -1,14 +1,13 @@
 """The last changes of API 2 on a disk, many in a row: a row costs more than what it holds.
 
 A row has events in order, and the index of the last of them as its key. It goes when they are all too old to
-be asked for. Earlier versions have a bucket with a row for each event, which are read and go in the same way.
+be asked for.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -16,49 +15,44 @@ import msgspec
 from ..errors import Corruption
 from .values import Event, Node
 
-__all__ = ["EARLIER_BUCKET", "PAST_BUCKET", "PastRows"]
+__all__ = ["PAST_BUCKET", "PastRows"]
 
 PAST_BUCKET: Final = "v2_past"
-EARLIER_BUCKET: Final = "v2_events"
 #: Characters of keys and values with which a row is full; a single event may have more.
 ROW_SIZE: Final = 32 << 10
 
 _events: Final = msgspec.msgpack.Decoder(list[Event])
-_event: Final = msgspec.msgpack.Decoder(Event)
 
 
 class PastRows:
     """Which rows there are."""
 
     def __init__(self) -> None:
-        self._rows: deque[tuple[int, str, bytes]] = deque()  # index of the last event, bucket, and key
+        self._rows: deque[tuple[int, bytes]] = deque()  # index of the last event, and key
         self._loaded: list[Event] = []
 
     def add(self, events: Iterable[Event]) -> tuple[list[bytes], list[list[Event]]]:
         """Keys and rows for new events."""
         rows = list(_cut(events))
         keys = [row[-1].node.modified.to_bytes(8, "big") for row in rows]
-        self._rows += ((row[-1].node.modified, PAST_BUCKET, key) for key, row in zip(keys, rows, strict=True))
+        self._rows += ((row[-1].node.modified, key) for key, row in zip(keys, rows, strict=True))
         return keys, rows
 
-    def drop(self, known_from: int) -> Iterator[tuple[str, bytes]]:
-        """Bucket and key of the rows that have no event of that index or a later one."""
+    def drop(self, known_from: int) -> Iterator[bytes]:
+        """Forget the rows whose events are all older than ``known_from``, and yield their keys."""
         while self._rows and self._rows[0][0] < known_from:
-            yield self._rows.popleft()[1:]
+            yield self._rows.popleft()[1]
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
         """See ``V2Store.loaders``."""
-        return {
-            PAST_BUCKET: partial(self._load, PAST_BUCKET, _events.decode),
-            EARLIER_BUCKET: partial(self._load, EARLIER_BUCKET, lambda value: [_event.decode(value)]),
-        }
+        return {PAST_BUCKET: self._load}
 
-    def _load(self, bucket: str, decode: Callable[[bytes], list[Event]], key: bytes, value: bytes) -> None:
+    def _load(self, key: bytes, value: bytes) -> None:
         try:
-            row = decode(value)
-            self._rows.append((row[-1].node.modified, bucket, key))
+            row = _events.decode(value)
+            self._rows.append((row[-1].node.modified, key))
         except (msgspec.MsgspecError, IndexError) as error:
-            raise Corruption(f"bucket {bucket}, key {key!r}: {error}") from error
+            raise Corruption(f"bucket {PAST_BUCKET}, key {key!r}: {error}") from error
         self._loaded += row
 
     def settle(self) -> list[Event]:

@@ -35,8 +35,6 @@ _BUCKET: Final = "v2"
 _SECRETS_BUCKET: Final = "v2_secrets"
 #: Of the row that is no node; the others are named by their paths.
 INDEX_KEY: Final = b"index"
-#: With one row, of the same key: ``V2Store.known_from``.
-_KNOWN_BUCKET: Final = "v2_known"
 
 Row = tuple[str, bytes, bytes | None]
 
@@ -156,19 +154,14 @@ class V2Store:
         saved, self._saved_index = self._saved_index, self.index
         if self.index != saved:
             found.append((_BUCKET, (INDEX_KEY,), (self._index_row,)))
-            found.append((_KNOWN_BUCKET, (INDEX_KEY,), (self.known_from,)))
             events = list(takewhile(lambda event: event.node.modified > saved, reversed(self.events)))
             found.append((PAST_BUCKET, *self._past.add(reversed(events))))
-            found += ((bucket, (key,), (None,)) for bucket, key in self._past.drop(self._remembered_from))
+            found += ((PAST_BUCKET, (key,), (None,)) for key in self._past.drop(self._remembered_from))
         return _encoded(found)
 
     @property
     def _index_row(self) -> tuple[int, int]:
-        """The index, and from where on events are known to versions that do not find the rows of ours.
-
-        One may come back to this database, or be sent it by another member. It must not pass events over.
-        """
-        return self.index, self.index + 1
+        return self.index, self.known_from
 
     def scan(self, bucket: str) -> Iterator[tuple[bytes, bytes]]:
         """The rows of a bucket by key, as a backend holds them; events are left out."""
@@ -186,7 +179,6 @@ class V2Store:
         return {
             _BUCKET: partial(self._load, self.tree),
             _SECRETS_BUCKET: partial(self._load, self.secrets),
-            _KNOWN_BUCKET: self._load_known,
             **self._past.loaders(),
         }
 
@@ -198,12 +190,6 @@ class V2Store:
                 tree.load(msgspec.msgpack.decode(value, type=Node))
         except (msgspec.MsgspecError, ValueError) as error:
             raise Corruption(f"a node of API 2, key {key!r}: {error}") from error
-
-    def _load_known(self, key: bytes, value: bytes) -> None:
-        try:
-            self.known_from = msgspec.msgpack.decode(value, type=int)  # the row of the index came before
-        except msgspec.MsgspecError as error:
-            raise Corruption(f"bucket {_KNOWN_BUCKET}, key {key!r}: {error}") from error
 
     def settle(self) -> None:
         """All rows have been taken back."""

@@ -17,14 +17,14 @@ import struct
 import google_crc32c
 import msgspec
 
+from ..data_format import DATA_FORMAT, check_format
 from ..errors import Corruption, Rejected
 
 __all__ = [
-    "FORMAT_VERSION", "HEADER_BYTES", "SECTOR", "SEGMENT_BYTES", "Identity", "SegmentHeader",
-    "WrongDirectory", "checksum", "corrupt", "decode_header", "encode_header", "segment_name",
+    "HEADER_BYTES", "SECTOR", "SEGMENT_BYTES", "Identity", "SegmentHeader", "WrongDirectory",
+    "check_segment_format", "checksum", "corrupt", "decode_header", "encode_header", "segment_name",
 ]
 
-FORMAT_VERSION = 1
 #: What a disk writes wholly or not at all. Larger real sectors only make tears rarer.
 SECTOR = 512
 #: The header fills the first sector, so records start on a sector of their own.
@@ -34,6 +34,8 @@ SEGMENT_BYTES = 64 << 20
 
 _MAGIC = b"TERCETWL"
 #: magic, format version, crc of the log so far, cluster, member, sequence, first index, capacity, nonce
+#: Every format keeps the first two fields, the size and the checksum, so that a build can tell another format
+#: from a damaged header.
 _HEADER = struct.Struct("<8sIIQQQQQQ")
 _CRC = struct.Struct("<I")
 
@@ -83,7 +85,7 @@ def segment_name(header: SegmentHeader) -> str:
 def _pack(header: SegmentHeader) -> bytes:
     owner = header.identity
     return _HEADER.pack(
-        _MAGIC, FORMAT_VERSION, header.previous_crc, owner.cluster_id, owner.member_id, header.sequence,
+        _MAGIC, DATA_FORMAT, header.previous_crc, owner.cluster_id, owner.member_id, header.sequence,
         header.first_index, header.capacity, header.nonce,
     )
 
@@ -92,6 +94,16 @@ def encode_header(header: SegmentHeader) -> bytes:
     """The first ``HEADER_BYTES`` of a segment."""
     packed = _pack(header)
     return (packed + _CRC.pack(checksum(packed))).ljust(HEADER_BYTES, b"\0")
+
+
+def check_segment_format(name: str, data: bytes) -> None:
+    """Raise ``UnsupportedFormat`` if ``data`` starts with an intact header of another format version.
+
+    Anything else passes: ``decode_header`` reports damage.
+    """
+    packed = data[: _HEADER.size]
+    if packed.startswith(_MAGIC) and data.startswith(_CRC.pack(checksum(packed)), _HEADER.size):
+        check_format(_HEADER.unpack(packed)[1], f"WAL segment {name}")
 
 
 def decode_header(name: str, data: bytes) -> SegmentHeader:
@@ -103,19 +115,16 @@ def decode_header(name: str, data: bytes) -> SegmentHeader:
 
     Raises:
         Corruption: it is not a header, or its checksum is wrong.
-        WrongDirectory: another version of the format wrote it.
+        UnsupportedFormat: it has another format version.
     """
+    check_segment_format(name, data)
     if len(data) < HEADER_BYTES or data[:8] != _MAGIC:
         raise corrupt(name, 0, "not a segment of Tercet's log (wrong first bytes)")
     packed = data[: _HEADER.size]
     (stored,) = _CRC.unpack_from(data, _HEADER.size)
     if checksum(packed) != stored or any(data[_HEADER.size + _CRC.size : HEADER_BYTES]):
         raise corrupt(name, 0, "the header's checksum is wrong")
-    _, version, previous_crc, cluster, member, sequence, first_index, capacity, nonce = _HEADER.unpack(packed)
-    if version != FORMAT_VERSION:
-        raise WrongDirectory(
-            f"WAL segment {name} has format version {version}, this program writes {FORMAT_VERSION}"
-        )
+    _, _, previous_crc, cluster, member, sequence, first_index, capacity, nonce = _HEADER.unpack(packed)
     return SegmentHeader(
         identity=Identity(cluster, member), sequence=sequence, first_index=first_index, capacity=capacity,
         previous_crc=previous_crc, nonce=nonce,

@@ -31,7 +31,8 @@ __all__ = [
 ]
 
 MAGIC: Final = b"TERCET\r\n"
-FORMAT_VERSION: Final = 1
+#: Members of different versions do not connect. Builds of version 1 have no apply version.
+FORMAT_VERSION: Final = 2
 #: Longest payload once the hello is done: an append of 1 MiB, one entry of 1.5 MiB and some room.
 FRAME_BYTES_MAX: Final = 16 << 20
 #: Longest payload before a stranger has introduced itself.

@@ -16,9 +16,20 @@ from tercet.core.etcd.snapshot import Export, Import
 from .failures import ERROR, Failure
 from .files import PartFile, opened, reason
 
-__all__ = ["defragment", "in_use", "is_open"]
+__all__ = ["check_data_format", "defragment", "in_use", "is_open"]
 
 CHUNK_BYTES: Final = 1 << 20
+
+
+def check_data_format(data_dir: str, wal_dir: str = "") -> None:
+    """Raise ``UnsupportedFormat`` unless this build can read the directory, or ``Failure`` if unreadable."""
+    from ..storage.data_format import check_directory
+    from .session import world
+
+    try:
+        check_directory(world().disk, data_dir, wal_dir or os.path.join(data_dir, "member", "wal"))
+    except OSError as problem:
+        raise Failure(ERROR, f"open {problem.filename}: {reason(problem)}") from None
 
 
 def defragment(data_dir: str, wal_dir: str = "") -> None:
@@ -30,7 +41,9 @@ def defragment(data_dir: str, wal_dir: str = "") -> None:
 
     Raises:
         Failure: There is none, or a member uses it.
+        UnsupportedFormat: This build cannot read the directory; nothing was modified.
     """
+    check_data_format(data_dir, wal_dir)
     path = os.path.join(data_dir, "member", "backend")
     etcds = os.path.join(data_dir, "member", "snap", "db")
     if os.path.exists(path):

@@ -22,7 +22,7 @@ from tercet.core.mvcc.chunks import DATA_BUCKET, INDEX_BUCKET, decode_index
 from ..real.backend import RealBackend
 from ..real.threads import DiskThreads
 from .failures import ERROR, Failure
-from .offline import in_use, is_open
+from .offline import check_data_format, in_use, is_open
 from .output import complain
 
 __all__ = ["as_snapshot"]
@@ -43,7 +43,10 @@ def as_snapshot(path: str, *, damaged_too: bool = False, folder: str | None = No
 
     Raises:
         Failure: a member uses the database, or it is damaged.
+        UnsupportedFormat, CannotApply: this build does not support its format or its apply version.
     """
+    if os.path.isdir(path):
+        check_data_format(path)
     inside = os.path.join(path, "member", "backend")
     database = inside if os.path.isfile(inside) else path
     if not _is_ours(database):

@@ -9,7 +9,8 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Final
 
-from tercet.core.errors import TercetError
+from tercet.core.data_format import UnsupportedFormat
+from tercet.core.errors import CannotApply, TercetError
 
 from .command import Command, Program
 from .context import Context
@@ -65,6 +66,9 @@ def run_program(program: Program, words: Sequence[str], environment: Mapping[str
         if failure.text:
             complain(f"Error: {failure.text}\n")
         return failure.status
+    except (UnsupportedFormat, CannotApply) as error:  # from a command that works on files
+        complain(f"Error: {error}\n")
+        return ERROR
     except TercetError as error:
         from .calls import error_text, tell_why
 

@@ -214,6 +214,7 @@ _OTHER = (
     Flag("machine", _L, "", "Tercet", _USED, "Your own state machines, FILE.py:CLASS; may be repeated."),
     Flag("trace", _T, "", "Tercet", _USED, "Record every step of the core into this file."),
     Flag("reported-version", _T, "3.4.35", "Tercet", _USED, "The etcd version this member claims to be."),
+    Flag("max-apply-version", _U, "0", "Tercet", _USED, "Activate no newer apply version; 0: no limit."),
     Flag("version", _B, "false", "Tercet", _USED, "Print the version and exit."),
     Flag("help", _B, "false", "Tercet", _USED, "Print this help and exit."),
     Flag("h", _B, "false", "", _USED, ""),

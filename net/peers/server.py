@@ -17,6 +17,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from tercet.core import rpc_errors
+from tercet.core.machine import is_known_command
 from tercet.core.raft.types import AppendRequest, Message, ProposeRequest, SnapshotRequest, decode_conf_change
 from tercet.core.rpc_errors import RpcError, RpcRejected
 from tercet.core.wire.peer import (
@@ -37,7 +38,6 @@ from tercet.core.wire.peer import (
     encode,
 )
 
-from ..loop.ports import COMMAND_HEADER
 from ..world import Connection, World
 from .channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from .pings import Pongs
@@ -160,7 +160,10 @@ class PeerServer:
         mine = self._identity
         reason, refusal = "", None
         if hello.format_version != FORMAT_VERSION:
-            reason = f"format version {hello.format_version} is not spoken here, only {FORMAT_VERSION}"
+            reason = (
+                f"peer protocol version mismatch: got {hello.format_version}, this is {FORMAT_VERSION}; "
+                "these builds of Tercet cannot be members of one cluster"
+            )
         elif hello.cluster_id != mine.cluster_id:
             reason = f"cluster ID mismatch: got {hello.cluster_id:x}, this is {mine.cluster_id:x}"
         elif hello.to != mine.member_id:
@@ -306,7 +309,8 @@ def _has_append(frame: Frame) -> bool:
 def _plausible(message: Message) -> bool:
     """Whether what has the shape of a message could be one: the core and the log must not meet what is not.
 
-    An entry too short to be a command, or a change that is none, would stop every member that applies it.
+    A proposal that is not a known command, or a malformed change, would stop every member that applies it.
+    A newer member proposes a new command only after all members support it.
     """
     if type(message) not in _TO_BE_CHECKED:
         return True
@@ -318,8 +322,7 @@ def _plausible(message: Message) -> bool:
             and terms == sorted(terms)  # in a log terms never fall, and its leader is of none before them
         )
     if isinstance(message, ProposeRequest):
-        shortest = min(map(len, message.entries), default=COMMAND_HEADER.size)
-        return shortest >= COMMAND_HEADER.size and all(map(_is_change, message.conf_changes))
+        return all(map(is_known_command, message.entries)) and all(map(_is_change, message.conf_changes))
     return not isinstance(message, SnapshotRequest)  # those come with their data, on another connection
 
 
@@ -328,7 +331,7 @@ def _is_change(data: bytes) -> bool:
         change = decode_conf_change(data)
     except msgspec.MsgspecError:
         return False
-    return not change.context or len(change.context) >= COMMAND_HEADER.size
+    return not change.context or is_known_command(change.context)
 
 
 def _refusal(number: int, error: RpcError) -> Answer:

@@ -22,7 +22,7 @@ import lmdb
 from tercet.core.errors import Corruption
 
 from ..world import Change
-from .sealed import SEAL_BYTES, SEALED_FROM_THE_START, Unsealed, seal, unseal
+from .sealed import SEAL_BYTES, Unsealed, seal, unseal
 from .threads import DiskThreads
 
 __all__ = ["OnDamage", "RealBackend"]
@@ -66,19 +66,12 @@ def _is_full(path: str) -> bool:
 class _Environment:
     """An open LMDB environment; closed when the last of its users lets go."""
 
-    def __init__(self, path: str, on_damage: OnDamage | None, *, fresh: bool = False) -> None:
+    def __init__(self, path: str, on_damage: OnDamage | None) -> None:
         self.path = path
         self.handle = _open(path)
         self.users = 1
         self._on_damage = on_damage
         self._fill_up()
-        key, mark = SEALED_FROM_THE_START
-        with _translated(path):
-            if fresh:
-                with self.handle.begin(write=True) as transaction:
-                    transaction.put(key, mark)
-            with self.handle.begin() as transaction:
-                self._all_sealed = transaction.get(key) == mark
 
     def _fill_up(self) -> None:
         """Zeros in place of what was cut from the file: reading behind its end would kill the process."""
@@ -90,7 +83,7 @@ class _Environment:
     def value(self, key: bytes, stored: memoryview) -> memoryview:
         """What was stored under a key. Raises ``Corruption``: it has changed since then."""
         try:
-            return unseal(key, stored, always=self._all_sealed)
+            return unseal(key, stored)
         except Unsealed:
             bucket, _, rest = key.partition(_NAME_END)
             if self._on_damage is not None:
@@ -133,6 +126,7 @@ class _View:
 
     def __init__(self, environment: _Environment) -> None:
         self._environment: _Environment | None = environment
+        self._path = environment.path
         environment.users += 1
         with _translated(environment.path):
             self._transaction = environment.handle.begin(buffers=True)
@@ -147,7 +141,11 @@ class _View:
     def borrow(self, bucket: str, key: bytes) -> memoryview | None:
         self._check()
         full = _full(bucket, key)
-        found: memoryview | None = self._transaction.get(full)
+        try:
+            found: memoryview | None = self._transaction.get(full)
+        except lmdb.Error:
+            with _translated(self._path):  # entered only on failure: this is the path of every read
+                raise
         return None if found is None or self._environment is None else self._environment.value(full, found)
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
@@ -161,7 +159,7 @@ class _View:
         assert self._environment is not None
         name, value = bucket.encode(), self._environment.value
         last = name + _AFTER_NAME_END if end is None else name + _NAME_END + end
-        with self._transaction.cursor() as cursor:
+        with _translated(self._path), self._transaction.cursor() as cursor:
             found = cursor.set_range(_full(bucket, start))
             count = 0
             while found and not (limit and count >= limit):
@@ -175,8 +173,8 @@ class _View:
     def buckets(self) -> tuple[str, ...]:
         self._check()
         names: list[str] = []
-        with self._transaction.cursor() as cursor:
-            found = cursor.set_range(_AFTER_NAME_END)  # behind our own marks
+        with _translated(self._path), self._transaction.cursor() as cursor:
+            found = cursor.first()
             while found:
                 name = bytes(cursor.key()).partition(_NAME_END)[0]
                 names.append(name.decode())
@@ -210,8 +208,10 @@ class RealBackend:
             os.unlink(f"{path}.defrag")  # of a defragmentation that was cut short
         fresh = not os.path.exists(path)
         self._on_damage = on_damage
-        self._environment = _Environment(path, on_damage, fresh=fresh)
+        self._environment = _Environment(path, on_damage)
         if fresh:
+            with _translated(path):
+                self._environment.handle.sync(True)
             _sync_folder(path)
         self._current = _View(self._environment)
         self._sizes = self._environment.measure()

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from tercet.core.apply_version import SUPPORTED
+from tercet.core.data_format import DATA_FORMAT
+
 from ..config import MemberConfig
 from ..storage.quota import DEFAULT_QUOTA_BYTES
 from ..telemetry.metric_names import TTL_SECONDS
@@ -25,6 +28,10 @@ def node_samples(node: Any, config: MemberConfig) -> Iterator[Sample | Counts]:
     if machine.cluster_version:
         version = machine.cluster_version.rpartition(".")[0]
         yield Sample("etcd_cluster_version", 1.0, (("cluster_version", version),))
+    yield Sample("tercet_apply_version", float(machine.apply_version.active))
+    yield Sample("tercet_apply_version_supported_min", float(SUPPORTED[0]))
+    yield Sample("tercet_apply_version_supported_max", float(SUPPORTED[-1]))
+    yield Sample("tercet_data_format_version", float(DATA_FORMAT))
     yield Sample("etcd_server_proposals_committed_total", float(node.commit_index))
     yield Sample("etcd_server_proposals_applied_total", float(node.applied_index))
     yield Sample("etcd_server_proposals_pending", float(node.pending_proposals))

@@ -31,6 +31,7 @@ from tercet.core.etcd.wal import (
 )
 from tercet.core.wal import Identity
 
+from ..storage.data_format import mark_directory
 from ..storage.log import Storage
 from ..world import World
 from .restore import write_backend
@@ -137,6 +138,7 @@ async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog,
             await storage.append(None, entries)
     finally:
         storage.close()
+    mark_directory(disk, data_dir)
     world.probe.point("adopt.logged")
     disk.rename(f"{backend}.new", backend)
     disk.sync_dir(member)

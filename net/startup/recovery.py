@@ -21,6 +21,7 @@ from tercet.core.members import first_voters
 from tercet.core.raft.types import Entry, HardState
 
 from ..config import MemberConfig
+from ..storage.data_format import mark_directory
 from ..storage.keeper import Keeper, KeeperLimits
 from ..storage.log import Storage
 from ..world import World
@@ -55,6 +56,7 @@ async def recover(world: World, config: MemberConfig, start: Start, resources: E
         folder=config.log_folder, segment_bytes=config.wal_segment_bytes,
     )
     resources.callback(storage.close)
+    mark_directory(world.disk, config.data_dir)
     hard_state, entries = recovered.hard_state, recovered.entries
     if start.entries and recovered.next_index == 1 and hard_state == HardState():
         hard_state, entries = HardState(start.entries[-1].term, 0, len(start.entries)), start.entries

@@ -26,6 +26,7 @@ from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import, has_hash
 from tercet.core.members import MemberView
 
 from ..config import MemberConfig, cluster_id, member_id
+from ..storage.data_format import mark_directory
 from ..world import Change, DiskFile, World
 from .same_urls import same_urls
 
@@ -90,6 +91,8 @@ async def restore(world: World, snapshot_path: str, options: RestoreOptions) -> 
         RestoreRefused: the flags contradict themselves, the directory exists, or the file is not what it
             should be by its hash.
         DamagedDatabase: what the hash covers is no etcd database. The directory may be there in part.
+        UnsupportedFormat, CannotApply: this build does not support the snapshot's format or apply version.
+            Nothing was written.
         OSError, StorageFailed: the disk failed.
     """
     config = options.config()
@@ -178,6 +181,7 @@ async def _write(
     snap = posixpath.join(config.data_dir, "member", "snap")
     disk.make_dirs(posixpath.dirname(mark))
     disk.write_atomic(mark, b"")
+    mark_directory(disk, config.data_dir)
     disk.make_dirs(snap)
     disk.make_dirs(config.log_folder)
     v2 = source.v2_store()

@@ -13,6 +13,7 @@ import shlex
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from tercet.core.data_format import UnsupportedFormat
 from tercet.core.durable import load_members
 from tercet.core.errors import Corruption
 from tercet.core.members import MemberView
@@ -140,7 +141,7 @@ def _look_at(disk: Disk, path: str) -> _State | None:
     try:
         view = backend.view()
         meta, members = load_members(view)
-    except (OSError, Corruption):
+    except (OSError, Corruption, UnsupportedFormat):
         return None
     else:
         return _State(meta.revision, members.all(), _is_whole(view)) if meta is not None else None

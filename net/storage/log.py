@@ -118,7 +118,8 @@ class Storage:
 
         Raises:
             DirectoryLocked: another process holds the directory.
-            WrongDirectory: it belongs to another cluster or member, or to a newer version.
+            WrongDirectory: it belongs to another cluster or member, or has a record of an unknown kind.
+            UnsupportedFormat: a segment has another format version.
             Corruption: the log cannot be trusted (which file, which offset, what to do); no
                 segment was changed, only leftover temporary files may be gone.
             StorageFailed: the disk failed or is full.

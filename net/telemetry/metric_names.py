@@ -167,6 +167,10 @@ DEFINITIONS: Mapping[str, Definition] = {
     "grpc_server_msg_sent_total": _counter("Messages sent by the server's calls."),
     "grpc_server_handled_total": _counter("Calls ended on the server, by status code."),
     "tercet_alarm_raised": _gauge("1 while this member's alarm of that name is on."),
+    "tercet_apply_version": _gauge("The apply version that is active on this member."),
+    "tercet_apply_version_supported_min": _gauge("The oldest apply version that this build supports."),
+    "tercet_apply_version_supported_max": _gauge("The newest apply version that this build supports."),
+    "tercet_data_format_version": _gauge("The format version of the data directory."),
     "tercet_peer_messages_dropped_total": _counter("Messages dropped because the node was behind."),
     "process_start_time_seconds": _gauge("When the process began, in Unix seconds."),
 }

@@ -8,6 +8,7 @@ learners included, has answered does the version move: one that is down might st
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Protocol
 
 import trio
@@ -19,13 +20,15 @@ from tercet.core.wire.proto import internal_pb2 as internal
 
 from ..world import World
 
-__all__ = ["VersionWatch"]
+__all__ = ["ClusterMember", "VersionWatch", "call_other_members"]
 
 _METHOD = "version"
 _CALL_SECONDS = 1.0
 
 
-class _Member(Protocol):
+class ClusterMember(Protocol):
+    """The part of ``net.node.Node`` that version monitors use."""
+
     member_id: int
     machine: Machine
     calls: dict[str, Callable[[bytes], Awaitable[bytes]]]
@@ -38,6 +41,25 @@ class _Member(Protocol):
     async def propose_and_wait(self, kind: int, payload: bytes) -> object: ...
 
 
+async def call_other_members(member: ClusterMember, method: str) -> dict[int, bytes | None]:
+    """Call ``method`` on all other members concurrently, learners included.
+
+    Returns:
+        The responses by member id; None for a call that failed or took longer than 1 second.
+    """
+    others = [other.id for other in member.machine.members.all() if other.id != member.member_id]
+    responses: dict[int, bytes | None] = dict.fromkeys(others)
+
+    async def call(member_id: int) -> None:
+        with suppress(RpcError):
+            responses[member_id] = await member.call_member(member_id, method, b"", _CALL_SECONDS)
+
+    async with trio.open_nursery() as nursery:
+        for member_id in others:
+            nursery.start_soon(call, member_id)
+    return responses
+
+
 class VersionWatch:
     """Moves the cluster's version while this member leads.
 
@@ -46,7 +68,7 @@ class VersionWatch:
         seconds: between two looks.
     """
 
-    def __init__(self, world: World, member: _Member, reported: str, seconds: float) -> None:
+    def __init__(self, world: World, member: ClusterMember, reported: str, seconds: float) -> None:
         self._world = world
         self._member = member
         self._reported = reported
@@ -99,20 +121,7 @@ class VersionWatch:
 
     async def _ask_all(self) -> list[tuple[int, int]] | None:
         """The version of every member; None when one does not say."""
-        answers: dict[int, tuple[int, int] | None] = {}
-
-        async def ask(member_id: int) -> None:
-            try:
-                text = await self._member.call_member(member_id, _METHOD, b"", _CALL_SECONDS)
-            except RpcError:
-                answers[member_id] = None
-            else:
-                answers[member_id] = minor_version(text.decode("ascii", "replace"))
-
-        async with trio.open_nursery() as nursery:
-            for member in self._member.machine.members.all():
-                if member.id != self._member.member_id:
-                    nursery.start_soon(ask, member.id)
-        own = minor_version(self._reported)
-        found = [own, *(answers[member_id] for member_id in sorted(answers))]
+        responses = await call_other_members(self._member, _METHOD)
+        texts = [(response or b"").decode("ascii", "replace") for response in responses.values()]
+        found = [minor_version(text) for text in (self._reported, *texts)]
         return None if None in found else [one for one in found if one is not None]

@@ -16,6 +16,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import Corruption
 from tercet.core.etcd.directory import log_of_another_cluster
 from tercet.core.etcd.snapshot import HASH_BYTES, Export
@@ -23,6 +24,7 @@ from tercet.core.etcd.wal import read_log
 
 from ..failures import Failure
 from ..files import reason
+from ..offline import check_data_format
 from ..output import warn
 from .context import Context
 from .failures import BAD_ARGS, plain
@@ -40,6 +42,7 @@ def backup(context: Context) -> None:
     log_copy = Path(context.text("backup-wal-dir") or target / "wal")
     is_ours = (source / "backend").exists()
     try:
+        check_data_format(context.text("data-dir"), str(log))
         snapshots = [] if is_ours else _files(source / "snap", "*.snap")[-1:]
         segments = _files(log, "*.wal")
         for folder in (target if is_ours else target / "snap", log_copy):
@@ -64,6 +67,8 @@ def backup(context: Context) -> None:
     except OSError as problem:
         warn("I", f"open {problem.filename}: {reason(problem)}")
         raise Failure(BAD_ARGS, "") from None
+    except UnsupportedFormat as problem:
+        raise plain(str(problem)) from None
     except Corruption as problem:
         raise plain(f"{problem}; if etcd was just writing there, try again") from None
 

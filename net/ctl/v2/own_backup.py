@@ -25,6 +25,7 @@ from tercet.core.wal import Identity, recover
 
 from ...real.backend import RealBackend
 from ...real.threads import DiskThreads
+from ...storage.data_format import mark_directory
 from ...storage.log import Storage
 from ...world import Change
 from ..session import world
@@ -94,6 +95,7 @@ async def _write_log(
 ) -> None:  # fmt: skip
     storage, _ = await Storage.open(world(), str(target.parent), identity, folder=str(folder))
     try:
+        mark_directory(world().disk, str(target.parent))
         commit = max(hard_state.commit_index, meta.index)
         await storage.restart_at(meta.index, meta.term, replace(hard_state, commit_index=commit))
         if entries:

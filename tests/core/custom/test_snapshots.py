@@ -5,7 +5,7 @@ from __future__ import annotations
 from tercet.core.etcd.directory import restored_buckets
 from tercet.core.etcd.machine import state_of
 from tercet.core.etcd.restore import Restored
-from tercet.core.etcd.schema import BUCKETS, encode_state
+from tercet.core.etcd.schema import BUCKETS, VERSIONS, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.machine import Machine
 
@@ -61,5 +61,5 @@ def test_what_a_restored_cluster_adds_replaces_nothing() -> None:
         assert b'["bob","ann","cid","eve","dan"]' in member.query_custom(ask("bank.names"))
 
 
-def test_without_machines_the_file_is_etcds() -> None:
-    assert tuple(name for name, _ in saved(Machine()).buckets()) == BUCKETS
+def test_snapshot_without_machines_has_no_bucket_for_them() -> None:
+    assert tuple(name for name, _ in saved(Machine()).buckets()) == (*BUCKETS, VERSIONS)

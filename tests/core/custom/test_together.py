@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -137,33 +136,6 @@ def test_there_are_no_such_entries_before_every_member_can_read_them() -> None:
         machine.custom.together(many(ask("bank.deposit", '["ann"]')))
     announce(machine, 2)
     assert call_together(machine, ask("bank.deposit", '["ann"]')).error is None
-
-
-#: As a member wrote it while it read ``CallRequest.runs`` only.
-OLDER_ENTRY = (
-    b'\n\x01*rD\x92\x94\xa4bank\xa7deposit\x01\x93\xa9["ann",1]\xaa["ann",-9]\xa7["bob"]'
-    b'\x94\xa4bank\xa5close\x01\x91\xa7["bob"]x\x01'
-)
-
-
-def test_what_older_members_have_written_is_done_as_they_did_it() -> None:
-    machine, one_by_one = member_with(Bank), member_with(Bank)
-    calls = [
-        ask("bank.deposit", '["ann",1]'), ask("bank.deposit", '["ann",-9]'), ask("bank.deposit", '["bob"]'),
-        ask("bank.close", '["bob"]'),
-    ]  # fmt: skip
-    assert outcomes(apply(machine, Command.MACHINE_CALL, OLDER_ENTRY)) == alone(one_by_one, calls)
-    assert machine.query_custom(ask("bank.names")) == one_by_one.query_custom(ask("bank.names"))
-
-
-def test_rows_are_those_of_older_members_also_when_nothing_is_left_of_a_change() -> None:
-    """They write a value that comes back to what it was at first; members compare their rows."""
-    machine, one_by_one = member_with(Till), member_with(Till)
-    runs = msgspec.msgpack.encode([("till", "take", 1, ["[1]", "[-1]"])])
-    entry = rpc.CallRequest(machine="*", version=1, runs=runs).SerializeToString()
-    assert apply(machine, Command.MACHINE_CALL, entry).error is None
-    alone(one_by_one, [ask("till.take", "[1]"), ask("till.take", "[-1]")])
-    assert machine.custom.rows() == one_by_one.custom.rows()
 
 
 def test_of_a_request_in_the_older_form_nothing_is_done() -> None:

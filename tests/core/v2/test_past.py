@@ -1,4 +1,4 @@
-"""The last changes of API 2 as rows: how many, which go, and what becomes of those of older databases."""
+"""The last changes of API 2 as rows: how many are written, and when they are deleted."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from tercet.core.errors import Corruption
-from tercet.core.v2.past import EARLIER_BUCKET, PAST_BUCKET, ROW_SIZE, PastRows
+from tercet.core.v2.past import PAST_BUCKET, ROW_SIZE, PastRows
 from tercet.core.v2.store import EVENTS_KEPT, V2Store
-from tercet.core.v2.values import Event, Node, Write
+from tercet.core.v2.values import Write
 
 
 def put(store: V2Store, value: str) -> None:
@@ -25,10 +25,6 @@ def take(store: V2Store, rows: dict[bytes, bytes]) -> int:
         elif bucket == PAST_BUCKET:
             del rows[key]
     return written
-
-
-def earlier_key(index: int) -> bytes:
-    return (index % EVENTS_KEPT).to_bytes(2, "big")
 
 
 def indexes(rows: dict[bytes, bytes]) -> list[int]:
@@ -61,43 +57,6 @@ def test_rows_go_when_nobody_may_ask_for_their_events() -> None:
     assert indexes(rows)[-EVENTS_KEPT:] == list(range(2 * EVENTS_KEPT + 1, 3 * EVENTS_KEPT + 1))
 
 
-def test_rows_of_one_event_each_are_understood_and_go_like_others() -> None:
-    store = V2Store()
-    for index in (1001, 1002, 3):  # as earlier versions have them: in the order of their keys
-        event = Event("set", Node("/a", "1", modified=index))
-        store.loaders()[EARLIER_BUCKET](earlier_key(index), msgspec.msgpack.encode(event))
-    store.index = 1002
-    store.settle()
-    assert [event.node.modified for event in store.events_from(3)] == [3, 1001, 1002]
-    put(store, "2")
-    gone = [row for row in store.take_rows() if row[2] is None]
-    assert gone == [(EARLIER_BUCKET, b"\0\3", None)]
-
-
-def test_an_earlier_version_may_take_the_rows_for_a_while_and_nothing_is_passed_over() -> None:
-    store, rows = V2Store(), dict[tuple[str, bytes], bytes]()
-    for value in "123":
-        put(store, value)
-    rows.update(((bucket, key), value) for bucket, key, value in store.take_rows() if value is not None)
-    # What it reads there: an index, from where on events are known, and rows in its bucket.
-    index, known_from = msgspec.msgpack.decode(rows["v2", b"index"])
-    assert (index, known_from) == (3, 4)
-    assert not any(bucket == EARLIER_BUCKET for bucket, _ in rows)
-    # What it writes.
-    event = Event("set", Node("/a", "4", modified=4, created=4))
-    rows["v2", b"index"] = msgspec.msgpack.encode((4, known_from))
-    rows[EARLIER_BUCKET, earlier_key(4)] = msgspec.msgpack.encode(event)
-    again = V2Store()
-    for bucket, load in again.loaders().items():
-        for place, value in rows.items():
-            if place[0] == bucket:
-                load(place[1], value)
-    again.settle()
-    assert [event.node.value for event in again.events_from(1)] == ["1", "2", "3", "4"]
-    put(store, "4")
-    assert again.dump().known_from == store.dump().known_from
-
-
 def test_long_names_fill_rows_too() -> None:
     store, rows = V2Store(), dict[bytes, bytes]()
     for _ in range(4):
@@ -106,7 +65,6 @@ def test_long_names_fill_rows_too() -> None:
 
 
 @pytest.mark.parametrize("row", [b"", b"\x90", b"\xa1x"])
-@pytest.mark.parametrize("bucket", [PAST_BUCKET, EARLIER_BUCKET, "v2_known"])
-def test_a_row_that_cannot_be_read_is_corruption(bucket: str, row: bytes) -> None:
-    with pytest.raises(Corruption, match=bucket):
-        V2Store().loaders()[bucket](bytes(8), row)
+def test_a_row_that_cannot_be_read_is_corruption(row: bytes) -> None:
+    with pytest.raises(Corruption, match=PAST_BUCKET):
+        V2Store().loaders()[PAST_BUCKET](bytes(8), row)

@@ -14,6 +14,7 @@ import trio
 from tercet.net.ctl.etcdutl_table import ETCDUTL
 from tercet.net.ctl.run import run_program
 from tercet.net.ctl.session import world
+from tercet.net.storage.data_format import mark_directory
 
 #: Opens a backend as a member does, says so, and keeps it until its input ends.
 HOLDER = """
@@ -35,6 +36,7 @@ def data_dir(tmp_path: Path) -> Path:
     """A data directory whose log is elsewhere, in ``log``."""
     member = tmp_path / "data" / "member"
     member.mkdir(parents=True)
+    mark_directory(world().disk, str(member.parent))
     trio.run(_fill, member / "backend")
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "0-0.wal").touch()

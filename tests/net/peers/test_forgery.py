@@ -5,6 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from tercet.core.auth.commands import wrap
+from tercet.core.auth.values import Identity
+from tercet.core.command import Command, encode_command
 from tercet.core.raft.types import (
     AppendRequest,
     ConfChange,
@@ -41,8 +44,14 @@ def propose(*entries: bytes) -> ProposeRequest:
     return ProposeRequest(sender=1, to=2, term=5, entries=entries)
 
 
+PUT = encode_command(Command.PUT, 1, 1, b"")
+UNKNOWN = bytes([200]) + PUT[1:]
 FORGED = [
-    propose(b""), propose(b"x" * 16), propose(b"x" * 17, b"y"),
+    propose(b""), propose(PUT[:-1]), propose(PUT, b"y"),
+    propose(UNKNOWN), propose(encode_command(Command.AS_USER, 1, 1, wrap(Identity("u", 1), 200, b""))),
+    ProposeRequest(
+        sender=1, to=2, term=5, entries=(), conf_changes=(encode_conf_change(ConfChange(context=UNKNOWN)),)
+    ),
     append(Entry(5, 5)), append(Entry(5, 4), Entry(5, 6)), append(Entry(5, 3), Entry(5, 4)),
     append(Entry(5, 4), Entry(5, 6), Entry(5, 5), Entry(5, 7)), append(Entry(5, 4), Entry(5, 4), Entry(5, 6)),
     append(Entry(5, 4), Entry(4, 5)), append(Entry(0, 4)), append(Entry(6, 4)),
@@ -68,7 +77,7 @@ async def test_a_message_that_no_member_sends_closes_the_connection(message: Mes
         connection.close()
 
 
-@pytest.mark.parametrize("message", [propose(b"x" * 17), append(), append(Entry(1, 4), Entry(5, 5, b"z"))])
+@pytest.mark.parametrize("message", [propose(PUT), append(), append(Entry(1, 4), Entry(5, 5, b"z"))])
 async def test_a_message_that_members_send_is_delivered(message: Message) -> None:
     async with harness() as one:
         connection = await one.dial()

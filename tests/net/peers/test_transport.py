@@ -274,7 +274,11 @@ async def test_a_wrong_place_that_a_member_names_is_not_tried_while_the_known_on
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (Hello(FORMAT_VERSION + 1, CLUSTER, 1, 2), "format version 2 is not spoken here, only 1"),
+        (
+            Hello(1, CLUSTER, 1, 2),
+            "peer protocol version mismatch: got 1, this is 2; "
+            "these builds of Tercet cannot be members of one cluster",
+        ),
         (Hello(FORMAT_VERSION, 0xBAD, 1, 2), "cluster ID mismatch: got bad, this is c1"),
         (Hello(FORMAT_VERSION, CLUSTER, 1, 5), "member ID mismatch: dialled 5, this is 2"),
         (Hello(FORMAT_VERSION, CLUSTER, 9, 2), "member 9 is not part of this cluster"),
@@ -312,7 +316,7 @@ async def speaking(one: Harness) -> Connection:
 
 async def test_what_is_under_way_on_a_members_earlier_connection_is_not_lost() -> None:
     """A forwarded proposal is never repeated; who pushed its connection out could have been a stranger."""
-    proposal = ProposeRequest(sender=1, to=2, term=1, entries=(bytes(17),))
+    proposal = ProposeRequest(sender=1, to=2, term=1, entries=(b"\1" + bytes(16),))
     async with harness() as one:
         earlier = await speaking(one)
         later = await speaking(one)

@@ -57,13 +57,9 @@ def test_a_file_that_was_cut_is_told_and_does_not_kill_the_process(tmp_path: Pat
         read(path)
 
 
-def test_rows_from_before_there_were_checksums_are_read_until_they_are_written_anew(tmp_path: Path) -> None:
-    path = str(tmp_path / "old")
-    with lmdb.open(path, subdir=False) as old, old.begin(write=True) as transaction:
-        transaction.put(b"key\0a", b"\x93old")
-        transaction.put(b"key\0b", b"old")
-    backend = RealBackend(path, DiskThreads(1))
-    backend.commit_now([("key", b"a", b"new")])
-    assert list(backend.scan("key")) == [(b"a", b"new"), (b"b", b"old")]
-    assert backend.view().buckets() == ("key",)
-    backend.close()
+def test_row_without_a_checksum_is_corruption(tmp_path: Path) -> None:
+    path = tmp_path / "bare"
+    with lmdb.open(str(path), subdir=False) as bare, bare.begin(write=True) as transaction:
+        transaction.put(b"key\0a", b"a value without a checksum")
+    with pytest.raises(Corruption, match="does not match its checksum"):
+        read(path)

@@ -1,0 +1,124 @@
+"""The apply version: the replicated number that selects what log entries do.
+
+Members that apply one entry differently diverge without an error. Every change to the effect or the result of
+an entry therefore gets a new apply version, and a build keeps the behavior of each version that it supports.
+A cluster starts at version 1. Once every member supports a newer one, the leader
+(``net.upkeep.apply_version``) appends an ``APPLY_VERSION`` entry, and all later entries are applied under
+that version. The version never decreases. It is independent of the etcd version in ``core.versions``.
+
+CONTRIBUTING.md has the procedure for adding a version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from .command import Command
+from .errors import CannotApply, Corruption
+from .members import Members
+from .mvcc.record import Delta
+from .rpc_errors import RpcRejected, Status, undecodable
+
+__all__ = [
+    "INITIAL", "INTRODUCED_IN", "SUPPORTED", "ApplyVersion", "check_supported", "describe",
+    "encode_activation",
+]  # fmt: skip
+
+#: The version of an empty log, and of data imported from etcd.
+INITIAL: Final = 1
+#: The versions that this build can apply. docs/operations.md lists what each one changed.
+SUPPORTED: Final = range(1, 1 + 1)
+#: The version that introduced each command that version 1 lacks. Propose such a command only when
+#: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
+INTRODUCED_IN: Final[dict[int, int]] = {}
+
+_BUCKET: Final = "apply_version"
+_KEY: Final = b"active"
+
+
+class _Activation(msgspec.Struct, frozen=True, array_like=True):
+    """The payload of ``APPLY_VERSION``. Every build must be able to read it, so it never changes."""
+
+    version: int
+    supporters: tuple[int, ...]  # ids of the members that announced support for it
+
+
+def encode_activation(version: int, supporters: tuple[int, ...]) -> bytes:
+    """Return the payload of the entry that activates ``version``, given the ids of its supporters."""
+    return msgspec.msgpack.encode(_Activation(version, supporters))
+
+
+def describe(versions: range) -> str:
+    """Format a range of versions for messages and logs: ``1`` or ``1-3``."""
+    return str(versions[0]) if len(versions) == 1 else f"{versions[0]}-{versions[-1]}"
+
+
+def check_supported(version: int, source: str) -> None:
+    """Raise ``CannotApply`` unless this build supports ``version``; ``source`` names what requires it."""
+    if version not in SUPPORTED:
+        raise CannotApply(
+            f"{source} requires apply version {version}, but this build supports {describe(SUPPORTED)}: "
+            f"use a build of Tercet that supports apply version {version}"
+        )
+
+
+class ApplyVersion:
+    """The replicated apply version. Handlers whose behavior has changed branch on ``active``.
+
+    Args:
+        members: the replicated membership.
+        change: records a changed row of the backend (``Machine.change``).
+    """
+
+    def __init__(self, members: Members, change: Callable[[str, bytes, bytes | None], None]) -> None:
+        self.active = INITIAL
+        self._members = members
+        self._change = change
+
+    def allows(self, command: int) -> bool:
+        """Return whether the active version has this command. Once true, it stays true."""
+        return INTRODUCED_IN.get(command, INITIAL) <= self.active
+
+    def rejection(self, command: int) -> RpcRejected | None:
+        """Return the error (FAILED_PRECONDITION) for a command that is not allowed yet; None if it is."""
+        if self.allows(command):
+            return None
+        return RpcRejected(
+            Status.FAILED_PRECONDITION,
+            f"etcdserver: command {command} requires apply version {INTRODUCED_IN[command]}, but the cluster "
+            f"is at {self.active}: upgrade all members",
+        )
+
+    def adopt(self, version: int, source: str) -> None:
+        """Make ``version`` the active one. Raises as ``check_supported``, and then changes nothing."""
+        check_supported(version, source)
+        self.active = version
+        self._change(_BUCKET, _KEY, b"%d" % version)
+
+    def handlers(self) -> dict[int, Callable[[bytes], tuple[bytes, Delta]]]:
+        """Return the handler of each command."""
+        return {Command.APPLY_VERSION: self._activate}
+
+    def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
+        """Return the loader of each bucket. They raise ``CannotApply`` for an unsupported version."""
+        return {_BUCKET: self._load}
+
+    def _load(self, key: bytes, value: bytes) -> None:
+        if not value.isdigit():
+            raise Corruption(f"the stored apply version is not a number: {value[:20]!r}")
+        check_supported(int(value), "the cluster's state")
+        self.active = int(value)
+
+    def _activate(self, payload: bytes) -> tuple[bytes, Delta]:
+        """Raise the version, unless a member was added after the leader collected the announcements."""
+        try:
+            request = msgspec.msgpack.decode(payload, type=_Activation)
+        except msgspec.MsgspecError:
+            raise undecodable("an apply version") from None
+        unanimous = all(member.id in request.supporters for member in self._members.all())
+        if unanimous and request.version > self.active:
+            self.adopt(request.version, "the cluster's log")
+        return b"", ()

@@ -1,0 +1,44 @@
+"""The version of the formats in which Tercet stores data.
+
+One number covers the whole data directory. It is recorded in every part that can be moved by itself: the file
+``member/format``, each WAL segment (``--wal-dir``), the backend's meta row (which is also part of a snapshot
+sent to a member), and snapshot files. A build reads only its own format.
+
+The format says how bytes are laid out; ``core.apply_version`` says what entries do.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .errors import Rejected
+
+__all__ = ["DATA_FORMAT", "UNVERSIONED", "UnsupportedFormat", "check_format"]
+
+DATA_FORMAT: Final = 2
+#: The format of development builds that had no apply version. They disagree on what entries do, and their
+#: logs do not say which build wrote them, so such a log cannot be replayed safely.
+UNVERSIONED: Final = 1
+
+
+class UnsupportedFormat(Rejected):
+    """Stored data has a format version that this build cannot read. Nothing was modified."""
+
+
+def check_format(version: int | bytes, source: str) -> None:
+    """Raise ``UnsupportedFormat`` unless ``version`` is this build's.
+
+    Args:
+        version: a number, or its decimal digits as stored. Other bytes are an unknown version.
+        source: the file or directory that has this version, for the message.
+    """
+    found = str(version) if isinstance(version, int) else version.strip()[:20].decode("ascii", "replace")
+    if found == str(DATA_FORMAT):
+        return
+    remedy = "use the build of Tercet that wrote it, or a newer one"
+    if found == str(UNVERSIONED):
+        remedy = "save a snapshot with the build that wrote it, and restore that snapshot with this build"
+    shown = found if found.isdigit() else repr(found)
+    raise UnsupportedFormat(
+        f"{source} has format version {shown}, but this build supports only {DATA_FORMAT}: {remedy}"
+    )

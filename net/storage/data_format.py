@@ -1,0 +1,49 @@
+"""Write and check the format version of a data directory (``core.data_format``)."""
+
+from __future__ import annotations
+
+import posixpath
+
+from tercet.core.data_format import DATA_FORMAT, UNVERSIONED, check_format
+from tercet.core.wal import HEADER_BYTES
+from tercet.core.wal.format import check_segment_format
+
+from ..world import Disk
+
+__all__ = ["check_directory", "mark_directory"]
+
+
+def _path(data_dir: str) -> str:
+    return posixpath.join(data_dir, "member", "format")
+
+
+def check_directory(disk: Disk, data_dir: str, log_folder: str = "") -> None:
+    """Check the format of a data directory and its WAL without modifying either.
+
+    A missing or empty directory passes, and so does one of etcd.
+
+    Args:
+        log_folder: the directory of the WAL; "": do not check the WAL.
+
+    Raises:
+        UnsupportedFormat: this build cannot read the directory.
+        OSError: a file cannot be read.
+    """
+    if disk.exists(_path(data_dir)):
+        check_format(disk.read(_path(data_dir)), f"the data directory {data_dir}")
+    elif disk.exists(posixpath.join(data_dir, "member", "backend")):
+        check_format(UNVERSIONED, f"the data directory {data_dir} (it has no file member/format)")
+    for name in disk.list(log_folder) if log_folder and disk.exists(log_folder) else ():
+        if name.endswith(".wal"):
+            path = posixpath.join(log_folder, name)
+            file = disk.open(path)
+            try:
+                check_segment_format(path, file.read_at(0, HEADER_BYTES))
+            finally:
+                file.close()
+
+
+def mark_directory(disk: Disk, data_dir: str) -> None:
+    """Durably record this build's format in a directory that has none. Call it before creating a backend."""
+    if not disk.exists(_path(data_dir)):
+        disk.write_atomic(_path(data_dir), b"%d\n" % DATA_FORMAT)
