@@ -1,9 +1,9 @@
 """The alarms that members have raised, and what is refused while one is on.
 
-NOSPACE refuses what takes room; deletions and compactions, which are the way out, go on. CORRUPT refuses
-everything that writes keys, or takes them away with their lease. Reads go on, as in etcd: most members have
-the right data, and who depends on it is not helped by having none. What is about users, members and the
-alarms themselves goes on, too: an administrator may have to log in before the alarm can be ended.
+NOSPACE rejects commands that need space. Deletions and compactions still work, because they free space.
+CORRUPT rejects every command that changes keys, user state machines or the v2 store, and the grant and end of
+leases. Reads still work, as in etcd. So do commands for v3 users, members and alarms, because an
+administrator may have to log in and replace a member before disarming the alarm.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from . import rpc_errors
+from .apply_version import STATE_HASH
 from .command import Command
 from .mvcc.record import Delta
 from .wire.proto import rpc_pb2 as rpc
@@ -26,6 +27,7 @@ _REFUSED_WHEN_CORRUPT: Final = (
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
     Command.LEASE_REVOKE, Command.LEASE_EXPIRE, Command.MACHINE_CALL,
 )  # fmt: skip
+_V2_COMMANDS: Final = (Command.V2_WRITE, Command.V2_EXPIRE)
 
 
 class Alarm(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -74,9 +76,10 @@ class Alarms:
         members = [rpc.AlarmMember(memberID=alarm.member, alarm=alarm.kind) for alarm in shown]  # type: ignore[arg-type]
         return rpc.AlarmResponse(alarms=members).SerializeToString(), ()
 
-    def refuse(self, kind: int, payload: bytes) -> None:
-        """Raise ``RpcError`` when a command may not be carried out now."""
-        if kind in _REFUSED_WHEN_CORRUPT and any(alarm.kind == rpc.CORRUPT for alarm in self.raised):
+    def refuse(self, kind: int, payload: bytes, apply_version: int) -> None:
+        """Raise ``RpcError`` (CORRUPT or NO_SPACE) if an active alarm rejects the command."""
+        writes = kind in _REFUSED_WHEN_CORRUPT or (kind in _V2_COMMANDS and apply_version >= STATE_HASH)
+        if writes and any(alarm.kind == rpc.CORRUPT for alarm in self.raised):
             raise rpc_errors.CORRUPT.with_traceback(None)
         if any(alarm.kind == rpc.NOSPACE for alarm in self.raised):
             needs_space = kind in (Command.PUT, Command.LEASE_GRANT, Command.MACHINE_CALL) or (

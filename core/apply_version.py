@@ -23,17 +23,19 @@ from .mvcc.record import Delta
 from .rpc_errors import RpcRejected, Status, undecodable
 
 __all__ = [
-    "INITIAL", "INTRODUCED_IN", "SUPPORTED", "ApplyVersion", "check_supported", "describe",
+    "INITIAL", "INTRODUCED_IN", "STATE_HASH", "SUPPORTED", "ApplyVersion", "check_supported", "describe",
     "encode_activation",
 ]  # fmt: skip
 
 #: The version of an empty log, and of data imported from etcd.
 INITIAL: Final = 1
+#: Adds ``CAPTURE_STATE``. The CORRUPT alarm also rejects writes and expirations of the v2 store.
+STATE_HASH: Final = 2
 #: The versions that this build can apply. docs/operations.md lists what each one changed.
-SUPPORTED: Final = range(1, 1 + 1)
+SUPPORTED: Final = range(1, STATE_HASH + 1)
 #: The version that introduced each command that version 1 lacks. Propose such a command only when
 #: ``ApplyVersion.allows`` it: an older member stops at a command that it does not know.
-INTRODUCED_IN: Final[dict[int, int]] = {}
+INTRODUCED_IN: Final[dict[int, int]] = {Command.CAPTURE_STATE: STATE_HASH}
 
 _BUCKET: Final = "apply_version"
 _KEY: Final = b"active"

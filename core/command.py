@@ -42,6 +42,7 @@ class Command(IntEnum):
     DOWNGRADE = 12
     MACHINE_CALL = 13  # 13 and 14: core.custom.machines
     MACHINES_OF_MEMBER = 14
+    CAPTURE_STATE = 17  # core.state_hash
     APPLY_VERSION = 18  # core.apply_version
     AS_USER = 19  # wraps another command; 20 to 36: core.auth.commands
     MEMBER_ADD = 45  # 45 to 54: core.members

@@ -12,6 +12,7 @@ not miss its heartbeats. Reading goes on between the steps, and sees nothing of 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
 from hashlib import blake2b
 from itertools import chain
 from typing import Final
@@ -42,6 +43,7 @@ from .mvcc.store import Store
 from .mvcc.tally import Tally
 from .raft.types import Entry, EntryKind, decode_conf_change
 from .rpc_errors import RpcError
+from .state_hash import Captures
 from .v2.store import V2Store
 from .versions import Versions
 from .wire.proto import machines_pb2 as machines
@@ -81,6 +83,7 @@ class Machine:
         self.auth = AuthStore(self.change)
         self.v2 = V2Store()
         self.custom = Machines(custom, self.members, self.change, lambda: self.applied_index)
+        self.captures = Captures()
         self.applied_index = 0
         self.applied_term = 0
         self.scrubbing = False  # a compaction has left something to be dropped: see ``scrub``
@@ -96,6 +99,7 @@ class Machine:
             **self.members.handlers(),
             **self.custom.handlers(),
             **AuthCommands(self.auth, lambda: self.applied_index).table(),
+            Command.CAPTURE_STATE: partial(self.captures.handle, self),
             Command.V2_WRITE: self._v2_write,
             Command.V2_EXPIRE: self._v2_expire,
         }
@@ -219,7 +223,7 @@ class Machine:
             if kind in INTRODUCED_IN and (rejection := self.apply_version.rejection(kind)):
                 raise rejection
             if self._alarms.raised:
-                self._alarms.refuse(kind, payload)
+                self._alarms.refuse(kind, payload, self.apply_version.active)
             handled = handler(payload)
         except RpcError as refused:
             error = refused.with_traceback(None)

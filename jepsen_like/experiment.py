@@ -38,6 +38,8 @@ __all__ = [
 ]  # fmt: skip
 
 _CHECK_SECONDS = 30.0
+_CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
+_DRILLS = 0.25  # the share of runs that end with ``sim.divergence.alarm_drill``
 _OLD_API = 0.08  # so many runs speak API 2
 _CALM = 0.25  # so many have no faults but those in turn
 _WRONG_DATES = ("clock-skew", "clock-jump", "clock-strobe")
@@ -131,9 +133,10 @@ def carry_out(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple
             clients=plan.clients,
             schedule=plan.schedule,
             trace=trace,
-            options=workload.options,
+            options={"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options},
             upgrade=workload.upgrade,
             sizes=plan.sizes,
+            drill=stream(plan.seed, "campaign/drill").random() < _DRILLS,
         )
     outcome, record = conclude(plan, workload, result)
     if trace is not None and outcome.verdict != "valid":

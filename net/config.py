@@ -105,7 +105,8 @@ class MemberConfig:
     auth_token_ttl: float = 300.0  # seconds a simple token lives without use
     bcrypt_cost: int = 10  # 4 to 31
     initial_corrupt_check: bool = False  # compare hashes with the others before serving
-    corrupt_check_time: float = 0.0  # seconds between comparisons by the leader; 0: never
+    #: Seconds between the leader's corruption checks; 0: none; None: automatic with ``machines``, else none.
+    corrupt_check_time: float | None = None
     compact_hash_check_enabled: bool = False  # compare what the last compaction has left, too
     compact_hash_check_time: float = 60.0  # seconds between these comparisons; > 0
     enable_lease_checkpoint: bool = False

@@ -134,7 +134,7 @@ class _Member:
         self._versions = VersionWatch(world, node, config.reported_version, config.downgrade_check_time)
         self._apply_version = ApplyVersionMonitor(world, node, config.max_apply_version)
         self._corruption = CorruptionCheck(
-            world, node, config.corrupt_check_time,
+            world, node, config.corrupt_check_time if config.machines else config.corrupt_check_time or 0.0,
             config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0,
         )
         self._hints = start.peer_urls  # whom to dial until the log tells

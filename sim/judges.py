@@ -9,6 +9,7 @@ from tercet.net.node import Node
 
 from .afresh import Afresh
 from .cluster import StepListener
+from .divergence import FalseAlarmChecker
 from .lockstep import Lockstep
 from .machines.check import CommittedLog, find_chance
 from .patience import Patience
@@ -31,7 +32,10 @@ class Judges:
         self, sim: SimWorld, node: Callable[[str], Node | None], machines: Sequence[Definition]
     ) -> None:
         self._watch = Watch(sim)
-        self._judges = (Promises(sim), Lockstep(node), Afresh(node, lambda: sim.now), Patience())
+        self._judges = (
+            Promises(sim), Lockstep(node), Afresh(node, lambda: sim.now), Patience(), FalseAlarmChecker(node),
+        )  # fmt: skip
+        self._frozen: list[str] | None = None
         self._machines = machines
         self._log = CommittedLog()
         #: To be told of each step.
@@ -39,7 +43,13 @@ class Judges:
         if machines:
             self.listeners += (self._log,)
 
+    def freeze(self) -> bool:
+        """Ignore later differences between members, which are injected; return whether all is well so far."""
+        self._frozen = [judge.broken for judge in self._judges]
+        return not any(self._frozen)
+
     def problems(self) -> list[str]:
         """What is wrong, once the run is over."""
         chance = find_chance(self._machines, self._log.entries())
-        return [*self._watch.finish(), *filter(None, [*(judge.broken for judge in self._judges), chance])]
+        broken = self._frozen or [judge.broken for judge in self._judges]
+        return [*self._watch.finish(), *filter(None, [*broken, chance])]

@@ -24,6 +24,7 @@ from .audit import Escape
 from .chaos import Band, Chaos
 from .client_faults import client_names
 from .cluster import Cluster, StepListener, member_names
+from .divergence import alarm_drill
 from .engine import Livelock, SimulationStuck
 from .faults import KINDS, Schedule, draw_schedule
 from .host import LogLine
@@ -152,6 +153,7 @@ def run_simulation(
     options: Mapping[str, Any] | None = None,
     upgrade: Mapping[str, Any] | None = None,
     sizes: Sizes | None = None,
+    drill: bool = False,
 ) -> Result:
     """Run one simulation; a function of its arguments. Raft's figure 3 is watched at every step.
 
@@ -165,6 +167,8 @@ def run_simulation(
         options: fields of ``MemberConfig`` that every member has.
         upgrade: fields that members have otherwise after a rolling restart.
         sizes: what is small (``sim.sizes``); None draws them from the seed.
+        drill: end a run that has no problems with ``divergence.alarm_drill``, if it has at least three
+            voters. ``options`` must set ``corrupt_check_time``.
     """
     sizes = draw_sizes(seed) if sizes is None else sizes
     sim = SimWorld(seed, full_log=full_log)
@@ -180,10 +184,20 @@ def run_simulation(
     if recording is not None:
         recording.begin(cluster)
         run.chaos.on_change = recording.note
+    logs: dict[str, list[LogLine]] = {}
+
+    async def main() -> None:
+        await run.main()
+        if drill and not run.problems and _voters(cluster) >= 3 and judges.freeze():
+            logs.update(_logs(cluster))  # the errors that a drill provokes would mislead the reader
+            if problem := await alarm_drill(cluster):
+                run.problems.append(problem)
+                logs.clear()
+
     started = time.process_time()
     try:
         with in_force(sizes):
-            sim.run(run.main)
+            sim.run(main)
     except (Escape, Livelock, SimulationStuck) as error:
         run.problems.append(f"{type(error).__name__}: {error}")
     run.problems[:0] = judges.problems()
@@ -202,8 +216,16 @@ def run_simulation(
         bands=run.chaos.bands,
         compactions=run.operator.compactions,
         offices=cluster.offices,
-        logs={name: list(sim.host(name).lines) for name in cluster.names},
+        logs=logs or _logs(cluster),
     )
+
+
+def _voters(cluster: Cluster) -> int:
+    return len(cluster.nodes[cluster.names[0]].machine.members.voters())
+
+
+def _logs(cluster: Cluster) -> dict[str, list[LogLine]]:
+    return {name: list(cluster.sim.host(name).lines) for name in cluster.names}
 
 
 def _points(sim: SimWorld) -> dict[str, int]:

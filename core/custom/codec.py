@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as types
 
-__all__ = ["Codec", "has_sets", "is_frozen", "json_writer", "refuse_keys"]
+__all__ = ["Codec", "has_sets", "is_frozen", "json_writer", "refuse_keys", "type_parts"]
 
 _PLAIN: Final = (
     types.NoneType, types.BoolType, types.IntType, types.FloatType, types.StrType, types.BytesType,
@@ -29,7 +29,7 @@ _ENCODERS: Final = (msgspec.msgpack.Encoder(), msgspec.msgpack.Encoder(order="de
 class Codec:
     """Writes and reads the values of one type. Raises ``TypeError`` for a type that nobody can write."""
 
-    __slots__ = ("_encode", "decode", "frozen", "plain")
+    __slots__ = ("_encode", "decode", "frozen", "kind", "plain")
 
     def __init__(self, kind: Any) -> None:
         #: Reads a value that ``encode`` wrote.
@@ -38,6 +38,7 @@ class Codec:
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
         self._encode = _ENCODERS[has_sets(kind)].encode
         self.frozen = is_frozen(kind)  # a value cannot change but by being replaced
+        self.kind = kind
 
     def encode(self, value: Any) -> bytes:
         """Write a value; raises ``TypeError``, ``OverflowError`` or msgspec's ``ValidationError``."""
@@ -49,7 +50,7 @@ class Codec:
 
 def refuse_keys(kind: Any) -> None:
     """Raise ``TypeError`` for a type that has no form in JSON because of a dict in it."""
-    for one in _parts(kind):
+    for one in type_parts(kind):
         if isinstance(one, types.DictType) and isinstance(one.key_type, _NO_JSON_KEYS):
             raise TypeError("keys of a dict are text or numbers there: use a list of pairs")
 
@@ -72,7 +73,7 @@ _SORTED_JSON: Final = msgspec.json.Encoder(enc_hook=_as_dict, order="determinist
 
 def has_sets(kind: Any) -> bool:
     """Whether a value of this type may hold a set."""
-    return any(isinstance(one, types.SetType | types.FrozenSetType) for one in _parts(kind))
+    return any(isinstance(one, types.SetType | types.FrozenSetType) for one in type_parts(kind))
 
 
 def is_frozen(kind: Any) -> bool:
@@ -80,11 +81,11 @@ def is_frozen(kind: Any) -> bool:
     return all(
         isinstance(one, (*_PLAIN, types.UnionType, types.VarTupleType, types.TupleType, types.FrozenSetType))
         or (isinstance(one, types.StructType) and one.cls.__struct_config__.frozen)
-        for one in _parts(kind)
+        for one in type_parts(kind)
     )
 
 
-def _parts(kind: Any) -> Iterator[types.Type]:
+def type_parts(kind: Any) -> Iterator[types.Type]:
     """The type and all that it is made of, each once."""
     waiting: list[Any] = [types.type_info(kind)]
     seen: dict[int, Any] = {}

@@ -179,6 +179,14 @@ class Machines:
         """What a member has said that it has; None: nothing yet."""
         return self._had.get(member_id)
 
+    def announcements(self) -> Iterable[tuple[int, Mapping[str, int]]]:
+        """Return ``had_by`` for each member ID. Later entries replace the mappings and never change them."""
+        return self._had.items()
+
+    def rows_of(self, name: str) -> Mapping[bytes, bytes]:
+        """Return a live view of the rows of one state machine; it is empty if the name is unknown."""
+        return self._rows.get(name, {})
+
     def query(self, request: rpc.CallRequest) -> bytes:
         """Answer a query of a machine that is in force; the body of a ``CallResponse``."""
         state = self._state(request.machine)

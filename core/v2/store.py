@@ -123,7 +123,7 @@ class V2Store:
         self.index = event.node.modified
 
     @property
-    def _remembered_from(self) -> int:
+    def remembered_from(self) -> int:
         """The index from which on a watch may begin."""
         return max(self.known_from, self.index - EVENTS_KEPT + 1)
 
@@ -135,7 +135,7 @@ class V2Store:
         Raises:
             V2Error: EVENT_INDEX_CLEARED, some of them are gone.
         """
-        first = self._remembered_from
+        first = self.remembered_from
         if index < first > 1:
             cause = f"the requested history has been cleared [{first}/{index}]"
             raise V2Error(Reason.EVENT_INDEX_CLEARED, cause, self.index)
@@ -156,7 +156,7 @@ class V2Store:
             found.append((_BUCKET, (INDEX_KEY,), (self._index_row,)))
             events = list(takewhile(lambda event: event.node.modified > saved, reversed(self.events)))
             found.append((PAST_BUCKET, *self._past.add(reversed(events))))
-            found += ((PAST_BUCKET, (key,), (None,)) for key in self._past.drop(self._remembered_from))
+            found += ((PAST_BUCKET, (key,), (None,)) for key in self._past.drop(self.remembered_from))
         return _encoded(found)
 
     @property
@@ -198,7 +198,7 @@ class V2Store:
 
     def dump(self) -> Dump:
         """Everything that members must agree about; equal states give equal values."""
-        events = list(self.events_from(self._remembered_from))
+        events = list(self.events_from(self.remembered_from))
         return Dump(self.index, self.known_from, self.tree.dump(), events, self.secrets.dump())
 
     def restore(self, dump: Dump) -> None:

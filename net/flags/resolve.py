@@ -111,7 +111,8 @@ def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str =
         raise FlagError(f'unknown auto-compaction-mode "{values.text("auto-compaction-mode")}"')
     client_tls, peer_tls = _client_tls(values), _peer_tls(values)
     _check_tls(values, client_tls, peer_tls, warnings)
-    return _configure(values, client_tls, peer_tls)
+    config = _configure(values, client_tls, peer_tls)
+    return config if "corrupt-check-time" in given else replace(config, corrupt_check_time=None)
 
 
 def _check_effects(given: Mapping[str, Value], warnings: list[str]) -> None:

@@ -179,7 +179,10 @@ _OTHER = (
     Flag("proxy-write-timeout", _U, "5000", "v2 Proxy", _USED, "Milliseconds for a write."),
     Flag("proxy-read-timeout", _U, "0", "v2 Proxy", _USED, "Milliseconds for a read."),
     Flag("initial-corrupt-check", _B, "false", "Features", _USED, "Compare hashes before serving."),
-    Flag("corrupt-check-time", _D, "0s", "Features", _USED, "Time between comparisons of hashes."),
+    Flag(
+        "corrupt-check-time", _D, "0s", "Features", _USED,
+        "Time between corruption checks; 0s turns them off. If it is not set, --machine turns them on (10s).",
+    ),
     Flag("compact-hash-check-enabled", _B, "false", "Features", _USED, "Compare hashes after compactions."),
     Flag("compact-hash-check-time", _D, "1m0s", "Features", _USED, "Time between those comparisons."),
     Flag("enable-v2v3", _T, "", "Features", _NO, "Serve API 2 from keys of API 3."),

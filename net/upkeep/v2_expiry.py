@@ -137,7 +137,7 @@ class V2Expiry:
         def done(outcome: Outcome | RpcError) -> None:
             for path, _end in due:
                 self._proposed.pop(path, None)
-            if isinstance(outcome, Outcome):
+            if isinstance(outcome, Outcome) and outcome.error is None:
                 self._changed.set()
             else:
                 self._refused = True

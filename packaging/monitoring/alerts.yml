@@ -42,8 +42,8 @@ groups:
           summary: "{{ $labels.instance }} has raised the alarm {{ $labels.alarm }}."
           description: >-
             NOSPACE: its database has reached the quota, and the cluster takes no more writes (recipe "Make room on a
-            full disk"). CORRUPT: its data differs from the others', and the cluster takes no more writes either: stop that
-            member, replace it (recipe "Replace a dead member"), then `tercetctl alarm disarm`.
+            full disk"). CORRUPT: members hold different data, and the cluster rejects writes. Follow "Recovering from a
+            CORRUPT alarm" in docs/operations.md.
 
       - alert: TercetDatabaseFilling
         expr: etcd_mvcc_db_total_size_in_bytes{job="tercet"} / etcd_server_quota_backend_bytes{job="tercet"} > 0.8

@@ -49,6 +49,7 @@ _CAUSES: Final = (
 _APART: Final = frozenset({
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
     Command.LEASE_REVOKE, Command.LEASE_CHECKPOINT, Command.LEASE_EXPIRE, Command.V2_WRITE, Command.V2_EXPIRE,
+    Command.CAPTURE_STATE,
 })  # fmt: skip
 
 

@@ -104,10 +104,11 @@ def test_a_corruption_alarm_refuses_what_touches_keys(kind: int, request_: Messa
 def test_every_command_there_is_was_thought_of() -> None:
     """A new one that touches keys belongs into the table of what CORRUPT refuses."""
     refused = {Command.PUT, Command.LEASE_GRANT, Command.MACHINE_CALL, *(kind for kind, _ in ROOMY)}
+    refused |= {Command.V2_WRITE, Command.V2_EXPIRE}
     versions = {Command.CLUSTER_VERSION, Command.DOWNGRADE}
     apart = {
         Command.ALARM, Command.AS_USER, Command.LEASE_CHECKPOINT, Command.MACHINES_OF_MEMBER, *versions,
-        Command.V2_WRITE, Command.V2_EXPIRE,
+        Command.CAPTURE_STATE, Command.APPLY_VERSION,
     }  # fmt: skip
     assert {int(kind) for kind in Command} == {*map(int, refused | apart), *map(int, MemberCommand)}
 

@@ -72,7 +72,7 @@ def checks(
         check = first.check_compaction if compaction else first.check_at_start if at_start else first.check
         await check()
         if log is not None:
-            log.extend(message for _, _, message, *_ in world.probe.lines if "nobody" in message)
+            log.extend(message for _, _, message, *_ in world.probe.lines if "majority" in message)
         return members[1].machine.alarms
 
     return run_in_world(body)
@@ -99,18 +99,17 @@ def test_the_majority_accuses_whoever_has_another_value_the_leader_too(damaged: 
     assert checks(wrong(damaged)) == (Alarm(damaged, rpc.CORRUPT),)
 
 
-def test_without_a_majority_nobody_is_accused_and_the_log_says_what_to_compare() -> None:
+def test_key_mismatch_without_a_majority_raises_the_alarm_for_the_whole_cluster() -> None:
     lines: list[str] = []
-    assert checks(wrong(3), absent=2, log=lines) == ()
-    assert checks(wrong(1, 2), log=lines) == ()
-    assert [line.count("no majority agrees: nobody is accused") for line in lines] == [1, 1]
-    assert "endpoint hashkv --cluster --rev 7" in lines[0]
+    assert checks(wrong(3), absent=2, log=lines) == (Alarm(0, rpc.CORRUPT),)
+    assert checks(wrong(1, 2), log=lines) == (Alarm(0, rpc.CORRUPT),)
+    assert lines == ["found hash mismatch, and no majority agrees"] * 2
 
 
 def test_of_members_that_start_together_only_the_damaged_one_does_not_serve() -> None:
     for started in (2, 3):
         assert checks(wrong(started), at_start=True) == ()
-    with pytest.raises(Corruption, match="most have another history up to revision 7"):
+    with pytest.raises(Corruption, match="the majority has a different hash of keys at revision 7"):
         checks(wrong(1), at_start=True)
     assert checks(wrong(1), at_start=True, absent=2) == ()  # who knows who is right?
 

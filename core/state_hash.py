@@ -1,0 +1,168 @@
+"""Hashes of the replicated state at one log index, for the corruption check (``net.upkeep.corruption``).
+
+Only the key-value store has a history that members can compare by revision (``mvcc.hashing``). Everything
+else must be compared at the same log index. A ``CAPTURE_STATE`` entry marks that index. A member that applies
+it copies references to its immutable rows, in steps, and changes nothing. It hashes the copy later, also in
+steps, while it applies further entries.
+
+The hash of a component is the sum of its rows' BLAKE2b hashes modulo 2**64. It therefore needs no sorting and
+does not depend on the order of a dict, which differs between a member that applied the whole log and one that
+loaded a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from hashlib import blake2b
+from itertools import chain, islice
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from .auth.values import encode_role, encode_user
+from .command import Handled
+from .custom.canonical import CanonicalForm
+from .custom.definition import Definition
+from .mvcc.record import Delta
+from .mvcc.steps import PAGE_BYTES, PAGE_KEYS, Steps, begun
+from .whole import Whole
+
+__all__ = ["CAPTURES_MAX", "Capture", "Captures", "ComponentHash", "hash_capture"]
+
+#: Captures that a member keeps until they are requested; one more evicts the oldest.
+CAPTURES_MAX: Final = 8
+#: Copying a reference is much cheaper than visiting a key, so one step copies this many pages.
+_PAGES_PER_STEP: Final = 10
+
+_Page: TypeAlias = dict[Any, Any]
+#: Turns a row's key and value into the name of its component and the bytes to hash; None: skip the row.
+_Encoder: TypeAlias = Callable[[Any, Any], tuple[str, bytes] | None]
+
+_pack: Final = msgspec.msgpack.Encoder().encode
+
+
+class ComponentHash(msgspec.Struct, frozen=True, array_like=True):
+    """The hash of one component. Two members' values are comparable only if their layouts are equal."""
+
+    value: int  # unsigned, 64 bits
+    layout: str = ""  # describes what may differ between correct members, such as the type of a field
+
+
+class Capture(msgspec.Struct):
+    """The state of one member at one log index. Later entries do not affect it."""
+
+    layouts: dict[str, str] = {}  # of every component, including the empty ones
+    pages: list[tuple[_Encoder, _Page]] = []
+
+
+class _Source(msgspec.Struct):
+    """A collection of rows, and the layouts of the components that they belong to."""
+
+    layouts: dict[str, str]
+    rows: Iterable[tuple[Any, Any]]  # unique keys; keys and values are immutable
+    encode: _Encoder
+
+
+class Captures:
+    """The captures of one member that have not been requested yet. They are not part of the state."""
+
+    def __init__(self) -> None:
+        self.pending: dict[int, Capture] = {}  # by log index, oldest first
+
+    def handle(self, machine: Whole, payload: bytes) -> Handled:
+        """Apply a ``CAPTURE_STATE`` entry. The response is its log index in 8 bytes, big-endian."""
+        result = begun(self._capture(machine, machine.applied_index))
+        return (result[0][0], ()) if isinstance(result, tuple) else result
+
+    def _capture(self, machine: Whole, index: int) -> Steps[tuple[list[bytes], Delta]]:
+        capture, copied = Capture(), 0
+        for source in _sources(machine):
+            capture.layouts |= source.layouts
+            rows = iter(source.rows)
+            while page := dict(islice(rows, PAGE_KEYS)):
+                capture.pages.append((source.encode, page))
+                copied += len(page)
+                if copied >= _PAGES_PER_STEP * PAGE_KEYS:
+                    copied = 0
+                    yield
+        self.pending[index] = capture
+        if len(self.pending) > CAPTURES_MAX:
+            del self.pending[min(self.pending)]
+        return [index.to_bytes(8, "big")], ()
+
+
+def hash_capture(capture: Capture) -> Steps[dict[str, ComponentHash]]:
+    """Return the hash of each component by name. This consumes the capture.
+
+    One step hashes at most ``PAGE_KEYS`` rows and about ``PAGE_BYTES`` bytes, or one larger row.
+    """
+    sums = dict.fromkeys(capture.layouts, 0)
+    rows = size = 0
+    while capture.pages:
+        encode, page = capture.pages.pop()
+        for key, value in page.items():
+            encoded = encode(key, value)
+            if encoded is not None:
+                name, data = encoded
+                sums[name] += int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
+                size += len(data)
+            rows += 1
+            if rows >= PAGE_KEYS or size >= PAGE_BYTES:
+                rows = size = 0
+                yield
+    return {name: ComponentHash(total % 2**64, capture.layouts[name]) for name, total in sums.items()}
+
+
+def _sources(machine: Whole) -> Iterator[_Source]:
+    """Yield all replicated state except the records of the key-value store."""
+    store, auth, v2, custom = machine.store, machine.auth, machine.v2, machine.custom
+    yield _component("revision", enumerate((store.revision, store.compacted)))
+    # The record of a key names its lease, so the hash of the keys covers which keys are attached.
+    yield _component("leases", ((one.id, (one.ttl, one.remaining, len(one.keys))) for one in machine.lessor))
+    yield _component("alarms", enumerate(machine.alarms))
+    yield _component("versions", enumerate((machine.versions.cluster, machine.versions.downgrade)))
+    yield _component("apply version", enumerate((machine.apply_version.active,)))
+    yield _component("members", enumerate(machine.members.all()))
+    yield _component("removed members", machine.members.removed.items())
+    yield _component("auth", enumerate((auth.enabled, auth.revision)))
+    yield _component("auth users", auth.users.items(), encode_user)
+    yield _component("auth roles", auth.roles.items(), encode_role)
+    yield _component("v2 index", enumerate((v2.index,)))
+    yield _component("v2 keys", v2.tree.nodes.items())
+    yield _component("v2 auth", v2.secrets.nodes.items())
+    # Members that took over the data directories of etcd begin their histories at different indexes.
+    first = v2.remembered_from
+    yield _component("v2 events", enumerate(v2.events_from(first)), layout=f"from index {first}")
+    yield _component("state machine versions", custom.in_force.items())
+    yield _component("state machine announcements", custom.announcements())
+    for name, definition in custom.definitions.items():
+        if name in custom.in_force:
+            yield _state_machine(definition, custom.rows_of(name))
+
+
+def _component(
+    name: str, rows: Iterable[tuple[Any, Any]], convert: Callable[[Any], Any] | None = None, layout: str = ""
+) -> _Source:
+    def encode(key: Any, value: Any) -> tuple[str, bytes]:
+        return name, _pack((key, value if convert is None else convert(value)))
+
+    return _Source({name: layout}, rows, encode)
+
+
+def _state_machine(definition: Definition, rows: Mapping[bytes, bytes]) -> _Source:
+    """Make each field a component, with the values that this member's code reads from the rows.
+
+    Correct members can hold different bytes. During a rolling deployment, one of them may already write a
+    dataclass with an additional attribute. Such a field is comparable again when the deployment is complete.
+    """
+    codecs = {**definition.tables, **{name: field.codec for name, field in definition.fields.items()}}
+    prefix = f"state machine {definition.name}."
+    fields = {name.encode(): (prefix + name, CanonicalForm(codec)) for name, codec in codecs.items()}
+    defaults = [(field.row, field.default) for field in definition.fields.values() if field.row not in rows]
+
+    def encode(row: bytes, data: bytes) -> tuple[str, bytes] | None:
+        field = fields.get(row.partition(b"\0")[0])
+        return None if field is None else (field[0], _pack((row, field[1].of(data))))
+
+    layouts = {name: form.layout for name, form in fields.values()}
+    return _Source(layouts, chain(defaults, rows.items()), encode)

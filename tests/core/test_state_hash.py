@@ -1,0 +1,251 @@
+"""The state hash covers all replicated state, ignores how a member obtained it, and works in small steps."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from dataclasses import dataclass
+
+import msgspec
+import pytest
+from google.protobuf.message import Message
+
+from tercet.core import rpc_errors
+from tercet.core.apply_version import STATE_HASH, SUPPORTED, encode_activation
+from tercet.core.auth.commands import AUTH_COMMANDS
+from tercet.core.custom.declare import StateMachine, command
+from tercet.core.custom.definition import definition_of
+from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.members import bootstrap_entries
+from tercet.core.mvcc.steps import PAGE_BYTES, PAGE_KEYS, Steps, finish
+from tercet.core.raft.types import Entry
+from tercet.core.state_hash import CAPTURES_MAX, Capture, ComponentHash, hash_capture
+from tercet.core.v2.values import Expiry, Node, Write
+from tercet.core.wire.proto import internal_pb2 as internal
+from tercet.core.wire.proto import machines_pb2 as machines
+from tercet.core.wire.proto import rpc_pb2 as rpc
+
+
+@dataclass
+class Item:
+    count: int
+
+
+@dataclass
+class LabeledItem:
+    count: int
+    label: str = ""
+    tags: frozenset[str] = frozenset("abcdef")
+
+
+class Stock(StateMachine):
+    total: int = 0
+    names: set[str]
+    items: dict[str, Item]
+
+    @command
+    def add(self, name: str, count: int) -> None:
+        self.total += count
+        self.names.add(name)
+        self.items[name] = Item(count)
+
+
+class NextStock(StateMachine, name="stock", version=2):
+    """Has another field, and writes items with another attribute."""
+
+    total: int = 0
+    names: set[str]
+    items: dict[str, LabeledItem]
+    closed: bool = False
+
+    @command
+    def add(self, name: str, count: int) -> None:
+        self.total += count
+        self.names.add(name)
+        self.items[name] = LabeledItem(count)
+
+
+def entry(machine: Machine, kind: int, request: Message | msgspec.Struct | bytes = b"") -> Entry:
+    if isinstance(request, msgspec.Struct):
+        request = msgspec.msgpack.encode(request)
+    payload = request if isinstance(request, bytes) else request.SerializeToString()
+    return Entry(1, machine.applied_index + 1, encode_command(kind, 1, 1, payload))  # type: ignore[arg-type]
+
+
+def apply(machine: Machine, kind: int, request: Message | msgspec.Struct | bytes = b"") -> None:
+    assert machine.apply(entry(machine, kind, request)).error is None
+
+
+def add(machine: Machine, name: str, count: int) -> None:
+    call = machines.CallRequest(machine="stock", method="add", version=1, arguments=f'["{name}", {count}]')
+    apply(machine, Command.MACHINE_CALL, call)
+
+
+def populated(code: type[StateMachine] = Stock) -> Machine:
+    """Return a machine that has rows in every bucket. Version 1 of ``Stock`` is in force."""
+    machine = Machine([definition_of(code)])
+    for one in bootstrap_entries([(1, "a", ("http://a",)), (2, "b", ("http://b",))]):
+        machine.apply(one)
+    apply(machine, Command.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=2))
+    apply(machine, Command.APPLY_VERSION, encode_activation(SUPPORTED[-1], (1,)))
+    apply(machine, Command.CLUSTER_VERSION, internal.ClusterVersion(version="3.4.0"))
+    having = Machine([definition_of(Stock)]).custom.having()
+    apply(machine, Command.MACHINES_OF_MEMBER, machines.MachinesOfMember(member_id=1, versions=having))
+    for number, name in enumerate(("pear", "apple", "quince", "fig"), 1):  # not sorted, unlike rows on disk
+        add(machine, name, number)
+        apply(machine, Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=9 - number, TTL=60))
+        apply(machine, Command.PUT, rpc.PutRequest(key=name.encode(), lease=9 - number))
+        apply(machine, Command.V2_WRITE, Write("PUT", f"/fruit/{name}", 1, name, ttl=5))
+        apply(machine, Command.V2_WRITE, Write("PUT", f"/2/users/{name}", 1, name, secret=True))
+        apply(machine, AUTH_COMMANDS["UserAdd"], rpc.AuthUserAddRequest(name=name, hashedPassword="cnB3"))
+        apply(machine, AUTH_COMMANDS["RoleAdd"], rpc.AuthRoleAddRequest(name=name))
+    alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=1, alarm=rpc.NONE)
+    apply(machine, Command.ALARM, alarm)
+    return machine
+
+
+def capture(machine: Machine) -> Capture:
+    result = machine.captures.handle(machine, b"")
+    if not isinstance(result, tuple):
+        finish(result)
+    return machine.captures.pending.pop(machine.applied_index)
+
+
+def hashes(machine: Machine) -> dict[str, ComponentHash]:
+    return finish(hash_capture(capture(machine)))
+
+
+def mismatches(one: Machine, other: Machine) -> list[str]:
+    """Return the components that are comparable and differ."""
+    ours, theirs = hashes(one), hashes(other)
+    common = [name for name in ours if name in theirs and ours[name].layout == theirs[name].layout]
+    return sorted(name for name in common if ours[name].value != theirs[name].value)
+
+
+def restarted(machine: Machine, code: type[StateMachine] = Stock, without: str = "") -> Machine:
+    """Load the rows that ``machine`` writes to its backend, except those of the bucket ``without``."""
+    loaded = Machine([definition_of(code)])
+    rows = sorted(machine.take_changes().items())
+    for bucket, load in loaded.loaders().items():
+        for (found, key), value in rows:
+            if found == bucket != without and value is not None:
+                load(key, value)
+    loaded.load_records(machine.revision, machine.store.compacted, machine.store.records())
+    return loaded
+
+
+@pytest.mark.parametrize("bucket", Machine().loaders())
+def test_losing_any_bucket_of_the_backend_changes_the_hash(bucket: str) -> None:
+    """If this fails for a new bucket, add it to ``state_hash._sources`` and to ``populated``."""
+    assert mismatches(populated(), restarted(populated(), without=bucket))
+
+
+def test_every_attribute_of_the_machine_is_hashed_or_declared_local() -> None:
+    """Add new replicated state to ``state_hash._sources``. List it here only if members may differ in it."""
+    local = {"tally", "changes", "captures", "scrubbing", "_handlers", "_leases"}
+    position = {"applied_index", "applied_term"}  # members are compared at the same entry
+    read: set[str] = set()
+
+    class Recording(Machine):
+        def __getattribute__(self, name: str) -> object:
+            read.add(name)
+            return super().__getattribute__(name)
+
+    machine = Recording()
+    read.clear()
+    capture(machine)
+    assert vars(Machine()).keys() - read <= local | position
+
+
+def test_a_restarted_member_has_the_hash_of_one_that_applied_the_log() -> None:
+    assert hashes(restarted(populated())) == hashes(populated())
+
+
+def test_the_hash_does_not_depend_on_the_python_hash_seed() -> None:
+    seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+    done = subprocess.run(
+        [sys.executable, __file__], env=os.environ | {"PYTHONHASHSEED": seed}, capture_output=True, check=True
+    )
+    assert msgspec.json.decode(done.stdout, type=dict[str, ComponentHash]) == hashes(populated(NextStock))
+
+
+def test_a_mismatch_names_the_field_of_the_state_machine() -> None:
+    one, other = populated(), populated()
+    add(one, "fig", 1)
+    add(other, "fig", 2)
+    assert mismatches(one, other) == ["state machine stock.items", "state machine stock.total"]
+
+
+def test_values_that_are_swapped_between_keys_change_the_hash() -> None:
+    one, other = populated(), populated()
+    for machine, counts in ((one, (1, 2)), (other, (2, 1))):
+        add(machine, "fig", counts[0])
+        add(machine, "pear", counts[1])
+    assert mismatches(one, other) == ["state machine stock.items"]
+
+
+def test_a_rolling_deployment_that_extends_a_dataclass_causes_no_mismatch() -> None:
+    old, new = populated(), populated(NextStock)
+    assert old.custom.rows() != new.custom.rows()
+    assert mismatches(old, new) == []
+    assert hashes(old)["state machine stock.total"] == hashes(new)["state machine stock.total"]
+    assert hashes(restarted(old, NextStock)) == hashes(new)
+
+
+def test_v2_histories_that_begin_at_different_indexes_are_not_compared() -> None:
+    """Members that take over the data directories of etcd have such histories."""
+    adopted = populated()
+    adopted.v2.known_from = adopted.v2.index - 1
+    assert mismatches(populated(), adopted) == []
+
+
+def test_a_capture_changes_no_state_and_ignores_later_entries() -> None:
+    machine = populated()
+    expected = hashes(machine)
+    apply(machine, Command.CAPTURE_STATE)
+    index = machine.applied_index
+    assert hashes(restarted(populated())) == expected
+    add(machine, "fig", 7)
+    apply(machine, Command.V2_WRITE, Write("DELETE", "/fruit", 1, recursive=True))
+    checkpoint = rpc.LeaseCheckpoint(ID=8, remaining_TTL=3)
+    apply(machine, Command.LEASE_CHECKPOINT, rpc.LeaseCheckpointRequest(checkpoints=[checkpoint]))
+    assert finish(hash_capture(machine.captures.pending[index])) == expected != hashes(machine)
+
+
+def test_captures_that_are_never_requested_are_bounded() -> None:
+    machine = populated()
+    for _ in range(CAPTURES_MAX + 3):
+        apply(machine, Command.CAPTURE_STATE)
+    assert len(machine.captures.pending) == CAPTURES_MAX
+    assert machine.applied_index in machine.captures.pending
+
+
+@pytest.mark.parametrize("version", [STATE_HASH - 1, STATE_HASH])
+def test_the_corrupt_alarm_rejects_v2_changes_from_its_apply_version_on(version: int) -> None:
+    machine = Machine()
+    apply(machine, Command.APPLY_VERSION, encode_activation(version, ()))
+    apply(machine, Command.ALARM, rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, alarm=rpc.CORRUPT))
+    for kind, request in ((Command.V2_WRITE, Write("PUT", "/k", 1)), (Command.V2_EXPIRE, Expiry(1, ()))):
+        error = machine.apply(entry(machine, kind, request)).error
+        assert error == (rpc_errors.CORRUPT if version == STATE_HASH else None)
+
+
+def count_steps(steps: Steps[object]) -> int:
+    return sum(1 for _ in steps)
+
+
+@pytest.mark.parametrize(
+    ("rows", "size", "capture_steps"), [(30 * PAGE_KEYS, 1, 2), (30, PAGE_BYTES, 0)], ids=["many", "large"]
+)
+def test_a_large_state_is_captured_and_hashed_in_steps(rows: int, size: int, capture_steps: int) -> None:
+    machine = populated()
+    for number in range(rows):
+        machine.v2.tree.load(Node(key=f"/{number}", value="x" * size))
+    result = machine.begin(entry(machine, Command.CAPTURE_STATE))
+    assert (0 if isinstance(result, Outcome) else count_steps(result)) >= capture_steps
+    assert count_steps(hash_capture(machine.captures.pending[machine.applied_index])) >= 30
+
+
+if __name__ == "__main__":
+    print(msgspec.json.encode(hashes(populated(NextStock))).decode())
