@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import trio
@@ -30,6 +30,14 @@ def trusted_until(asked_at: float, ttl: float) -> float:
 
 class LeaseCalls(Caller):
     """The lease calls of ``Client``."""
+
+    #: Returns once the application's event loop has responded. None: the client runs on that loop.
+    ping_application: Callable[[], Awaitable[None]] | None = None
+
+    async def wait_for_application(self) -> None:
+        """Wait while the application's event loop is blocked, so that a hung program keeps no lease."""
+        if self.ping_application is not None:
+            await self.ping_application()
 
     async def lease_grant(
         self, ttl: int, *, lease_id: int = 0, timeout: float | None = None, repeatable: bool = False
@@ -168,6 +176,7 @@ class KeepAlive:
         ttl: int | None = None
         with clock.timeout(left):
             while ttl is None:
+                await self._client.wait_for_application()
                 asked_at = clock.monotonic()
                 try:
                     ttl = await self._client.lease_keep_alive_once(self.lease_id, timeout=patience)

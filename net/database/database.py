@@ -69,6 +69,7 @@ class Database:
             from ..real.from_asyncio import Visit  # only here: programs on Trio never need it
 
             self._visit = Visit(self)
+            self._unentered.ping_application = self._visit.thread.ping
             return cast("Database", await self._visit.__aenter__())
         await self._unentered.__aenter__()
         self._entered = True

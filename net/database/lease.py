@@ -72,6 +72,7 @@ async def open_lease(client: Client, ttl: int) -> AsyncIterator[Lease]:
     if not isinstance(ttl, int) or ttl < 1:
         raise ValueError(f"need a ttl of whole seconds >= 1, got {ttl!r}")
     clock = client.world.clock
+    await client.wait_for_application()
     asked_at = clock.monotonic()
     granted = await client.lease_grant(ttl, repeatable=True)
     until = trusted_until(asked_at, granted.ttl)

@@ -1,9 +1,15 @@
-"""The same client for programs on asyncio: it runs on Trio, in a thread of its own; they await it as theirs.
+"""The asyncio bridge: the client runs on Trio in its own thread, and asyncio programs await it.
 
-What has async methods, or is entered, or iterated over, is shown through a ``Shown``, which carries each call
-over and its answer back; plain values go as they are. A scope's body runs on asyncio. When the scope is lost,
-the task that runs the body is cancelled, and the scope's own error takes the cancellation's place, as
-``asyncio.timeout`` does it.
+A ``Shown`` is a proxy for an object that has async methods, is a scope or is an iterator. Plain values pass
+unchanged. The body of a scope runs on asyncio. If the scope is lost, the bridge cancels the task that runs
+the body and replaces the cancellation with the scope's error, like ``asyncio.timeout``.
+
+asyncio can cancel a task after the operation that it awaits has completed; Trio cannot. Therefore:
+
+- A cancelled call is cancelled on Trio, and the caller waits for its cleanup. A second cancellation ends that
+  wait, but not the cleanup.
+- An iterator keeps the item that a cancelled ``anext`` produced, and returns it from the next one.
+- A scope that was entered for a cancelled caller is exited again.
 """
 
 from __future__ import annotations
@@ -12,6 +18,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from functools import cache, partial
 from types import TracebackType
 from typing import Any
@@ -22,88 +29,148 @@ __all__ = ["Visit"]
 
 
 class _BodyFailed(Exception):
-    """Goes through a scope in place of what its body raised on the other side."""
+    """Raised inside a Trio scope in place of the exception of its asyncio body."""
+
+
+class _Closed(RuntimeError):
+    """The client was closed before an operation completed."""
+
+    def __init__(self) -> None:
+        super().__init__("the client is closed: use it inside of `async with tercet.connect(...) as db:`")
 
 
 class TrioThread:
-    """A Trio loop in a thread, for the asyncio loop that makes it."""
+    """A Trio loop in a thread, for the asyncio loop that creates it."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._token: trio.lowlevel.TrioToken
         self._nursery: trio.Nursery
-        self._ready = self._loop.create_future()
+        self._ready = threading.Event()
         self._thread = threading.Thread(target=trio.run, args=(self._main,), name="tercet", daemon=True)
+        self.stopping = False
+        self.stopped_by: asyncio.Task[Any] | None = None
 
-    async def start(self) -> None:
-        """Return once the loop runs."""
+    def start(self) -> None:
+        """Start the loop. This blocks for a moment, so that no cancellation can orphan the thread."""
         self._thread.start()
-        await self._ready
+        while not self._ready.wait(0.1):
+            if not self._thread.is_alive():
+                raise RuntimeError("the client's thread could not start its Trio loop")
 
     async def stop(self) -> None:
-        """End the loop, and all that runs on it."""
-        self._token.run_sync_soon(self._nursery.cancel_scope.cancel)
+        """Cancel all operations and wait for the thread. It also ends if this wait is cancelled."""
+        self.stopping, self.stopped_by = True, asyncio.current_task()
+        self.on_trio(self._nursery.cancel_scope.cancel)
         await self._loop.run_in_executor(None, self._thread.join)
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as self._nursery:
-            self._loop.call_soon_threadsafe(self._ready.set_result, None)
+            self._ready.set()
             await trio.sleep_forever()
 
-    async def run(self, work: Awaitable[Any]) -> Any:
-        """Await something of Trio's from asyncio; a cancellation goes over, and is waited for."""
-        done = self._loop.create_future()
-        scope = trio.CancelScope()
-
-        async def carry() -> None:
-            end: Callable[[], object] = done.cancel
-            try:
-                with scope:
-                    try:
-                        end = partial(done.set_result, await work)
-                    except Exception as error:
-                        end = partial(done.set_exception, error)
-            finally:
-                self._loop.call_soon_threadsafe(end)
-
-        self._token.run_sync_soon(self._nursery.start_soon, carry)
-        try:
-            return await asyncio.shield(done)
-        except asyncio.CancelledError:
-            self._token.run_sync_soon(scope.cancel)
-            await asyncio.wait([done])
-            if not done.cancelled():
-                done.exception()  # seen, but the caller is not interested any more
-            raise
+    def spawn(self, function: Callable[[], Awaitable[None]]) -> None:
+        """Start a Trio task from asyncio. Raises ``RuntimeError`` after ``stop``."""
+        if self.stopping:
+            raise _Closed
+        self.on_trio(partial(self._nursery.start_soon, function))
 
     async def call_back(self, function: Callable[..., Coroutine[Any, Any, Any]], *arguments: Any) -> Any:
-        """Await a function of asyncio's from Trio."""
+        """Await an asyncio function from Trio. A cancellation is forwarded and waited for."""
         ended = trio.Event()
         tasks: list[asyncio.Task[Any]] = []
 
-        def begin() -> None:
-            task = self._loop.create_task(function(*arguments))
-            tasks.append(task)
-            task.add_done_callback(lambda _: self._token.run_sync_soon(ended.set))
+        async def call() -> Any:
+            return await function(*arguments)
 
-        self._loop.call_soon_threadsafe(begin)
+        def begin() -> None:
+            task = self._loop.create_task(call())
+            tasks.append(task)
+            task.add_done_callback(lambda _: self.on_trio(ended.set))
+
+        self.on_asyncio(begin)
         try:
             await ended.wait()
         except trio.Cancelled:
-            self._loop.call_soon_threadsafe(lambda: tasks[0].cancel())
+            self.on_asyncio(lambda: tasks[0].cancel())
             with trio.CancelScope(shield=True):
                 await ended.wait()
             raise
         return tasks[0].result()
 
-    def tell(self, function: Callable[[], object]) -> None:
-        """Call a function on the asyncio loop, soon."""
-        self._loop.call_soon_threadsafe(function)
+    async def ping(self) -> None:
+        """On Trio: return once the asyncio loop has run a callback; never, while it is blocked or closed."""
+        responded = trio.Event()
+        self.on_asyncio(partial(self.on_trio, responded.set))
+        await responded.wait()
 
-    def notify(self, event: trio.Event) -> None:
-        """Set an event on the Trio loop, soon."""
-        self._token.run_sync_soon(event.set)
+    def on_asyncio(self, function: Callable[[], object]) -> None:
+        """Schedule a function on the asyncio loop, unless that loop is closed."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function)
+
+    def on_trio(self, function: Callable[[], object]) -> None:
+        """Schedule a function on the Trio loop, unless that loop has ended."""
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(function)
+
+
+class _Operation:
+    """An async function that runs on Trio. Its outcome outlives the cancellation of an asyncio caller.
+
+    Args:
+        thread: Where it runs; it starts immediately.
+        function: Called without arguments.
+        on_finished: Called on asyncio when the outcome is known.
+    """
+
+    def __init__(
+        self,
+        thread: TrioThread,
+        function: Callable[[], Awaitable[Any]],
+        on_finished: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._thread = thread
+        self._function = function
+        self._on_finished = on_finished
+        self._scope = trio.CancelScope()
+        self._finished = asyncio.Event()
+        self._value: Any = None
+        self._error: BaseException | None = None
+        #: The cancellation arrived in time: there is neither a value nor an error.
+        self.cancelled = False
+        thread.spawn(self._run)
+
+    async def _run(self) -> None:
+        try:
+            with self._scope:
+                await trio.lowlevel.checkpoint_if_cancelled()
+                self._value = await self._function()
+            self.cancelled = self._scope.cancelled_caught
+        except BaseException as error:  # also an asyncio.CancelledError from ``call_back``
+            self._error = _Closed() if self._thread.stopping else error
+        self._thread.on_asyncio(self._finished.set)
+        self._thread.on_asyncio(self._on_finished)
+
+    async def cancel(self) -> None:
+        """Cancel the function and wait until it has ended."""
+        self._thread.on_trio(self._scope.cancel)
+        await self._finished.wait()
+
+    async def wait(self) -> None:
+        """Wait until the function has ended. Cancelling the caller cancels the function."""
+        try:
+            await self._finished.wait()
+        except asyncio.CancelledError:
+            await self.cancel()
+            raise
+
+    def result(self) -> Any:
+        """Return the value of the ended function, or raise its error."""
+        if self._error is not None:
+            raise self._error
+        return self._value
 
 
 @cache
@@ -121,12 +188,14 @@ def show(thread: TrioThread, value: Any) -> Any:
 
 
 class Shown:
-    """An object of the Trio loop with the same methods, for asyncio."""
+    """An asyncio proxy for an object of the Trio loop, with the same methods."""
 
     def __init__(self, thread: TrioThread, target: Any) -> None:
         self._thread = thread
         self._target = target
         self._scope: _Scope | None = None
+        self._iterating = asyncio.Lock()
+        self._next: _Operation | None = None  # an ``anext`` whose outcome no caller has received yet
 
     def __repr__(self) -> str:
         return repr(self._target)
@@ -138,8 +207,8 @@ class Shown:
 
         def call(*arguments: Any, **options: Any) -> Any:
             given = {key: self._hand_over(value) for key, value in options.items()}
-            result = found(*map(self._hand_over, arguments), **given)
-            return self._answer(result) if inspect.isawaitable(result) else show(self._thread, result)
+            bound = partial(found, *map(self._hand_over, arguments), **given)
+            return self._answer(bound) if inspect.iscoroutinefunction(found) else show(self._thread, bound())
 
         return call
 
@@ -156,18 +225,29 @@ class Shown:
 
         return function
 
-    async def _answer(self, work: Awaitable[Any]) -> Any:
-        return show(self._thread, await self._thread.run(work))
+    async def _answer(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        operation = _Operation(self._thread, function)
+        await operation.wait()
+        return show(self._thread, operation.result())
 
     def __aiter__(self) -> Shown:
         return self
 
     async def __anext__(self) -> Any:
-        return await self._answer(self._target.__anext__())
+        async with self._iterating:
+            while True:
+                operation = self._next = self._next or _Operation(self._thread, self._target.__anext__)
+                await operation.wait()
+                self._next = None
+                if not operation.cancelled:
+                    return show(self._thread, operation.result())
 
     async def __aenter__(self) -> Any:
-        self._scope = _Scope(self._thread, self._target)
-        return show(self._thread, await self._scope.enter())
+        scope = _Scope(self._thread, self._target)
+        value = await scope.enter()
+        self._scope = scope
+        # One proxy per iterator, because the proxy holds the undelivered item.
+        return self if value is self._target else show(self._thread, value)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -180,75 +260,83 @@ class _Scope:
     """A scope that is held on the Trio loop while its body runs on asyncio."""
 
     def __init__(self, thread: TrioThread, target: Any) -> None:
+        owner = asyncio.current_task()
+        assert owner is not None
         self._thread = thread
         self._target = target
-        self._entered: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._owner = owner
+        self._earlier_cancellations = owner.cancelling()
+        self._decided = asyncio.Event()  # the scope was entered, or has failed
         self._leave = trio.Event()
-        self._body_ended = False
+        self._value: Any = None
+        self._holding = False  # written on Trio
+        self._in_body = False
         self._body_failed = False
-        self._lost = False
-        self._held: asyncio.Task[None]
-        self._owner = asyncio.current_task()
+        self._body_cancelled = False  # by this scope
+        self._held = _Operation(thread, self._hold, self._decided.set)
 
     async def enter(self) -> Any:
-        """What the scope gives; raises what it raises."""
-        self._held = asyncio.create_task(self._thread.run(self._hold()))
+        """Return the scope's value, or raise its error. After a cancellation the scope is not held."""
         try:
-            await asyncio.wait([self._entered, self._held], return_when=asyncio.FIRST_COMPLETED)
+            await self._decided.wait()
         except asyncio.CancelledError:
-            self._held.cancel()
-            await asyncio.wait([self._held])
+            await self._held.cancel()
             raise
-        if not self._entered.done():
+        if not self._holding:  # entering failed, or the scope was lost before this task could run
+            await self._held.wait()
             self._held.result()
-        return self._entered.result()
+        self._in_body = True
+        return self._value
 
     async def _hold(self) -> None:
-        """On Trio: enter, wait for the body's end, leave."""
-        async with self._target as value:
-            self._thread.tell(lambda: self._entered.set_result(value))
+        """On Trio: enter the scope, wait for the end of the body, and exit."""
+        async with self._target as self._value:
+            self._holding = True
+            self._thread.on_asyncio(self._decided.set)
             try:
                 await self._leave.wait()
             except trio.Cancelled:
-                self._thread.tell(self._cancel_body)
+                self._holding = False
+                self._thread.on_asyncio(self._cancel_body)
                 raise
             if self._body_failed:
                 raise _BodyFailed
 
     def _cancel_body(self) -> None:
-        if not self._body_ended and self._owner is not None:
-            self._lost = True
-            self._owner.cancel()
+        # A task that closes the client is past the body, for example one in an abandoned async generator.
+        if self._in_body and self._owner is not self._thread.stopped_by:
+            self._body_cancelled = self._owner.cancel()
 
     async def leave(self, error: BaseException | None) -> None:
-        """End the scope; raises what the scope does, and nothing for what the body raised."""
-        self._body_ended, self._body_failed = True, error is not None
-        self._thread.notify(self._leave)
+        """Exit the scope after a body that raised ``error``, or None. Raise only the scope's own error."""
+        self._in_body, self._body_failed = False, error is not None
+        cancelled_by_others = self._body_cancelled and self._owner.uncancel() > self._earlier_cancellations
+        self._thread.on_trio(self._leave.set)
+        await self._held.wait()
+        if cancelled_by_others and isinstance(error, asyncio.CancelledError):
+            return
         try:
-            await asyncio.shield(self._held)
+            self._held.result()
         except _BodyFailed:
             pass
-        finally:
-            if self._lost and self._owner is not None:
-                self._owner.uncancel()
+        except _Closed:
+            if self._body_cancelled or error is None:
+                raise
 
 
 class Visit:
-    """One scope of Trio's, entered from asyncio, with a Trio loop of its own for as long as that lasts."""
+    """A Trio scope that is entered from asyncio, with its own Trio thread for as long as it lasts."""
 
     def __init__(self, target: Any) -> None:
-        self._target = target
-        self._thread: TrioThread
-        self._shown: Shown
+        self.thread = TrioThread()
+        self._shown = Shown(self.thread, target)
 
     async def __aenter__(self) -> Any:
-        self._thread = TrioThread()
-        await self._thread.start()
-        self._shown = Shown(self._thread, self._target)
+        self.thread.start()
         try:
             return await self._shown.__aenter__()
         except BaseException:
-            await self._thread.stop()
+            await self.thread.stop()
             raise
 
     async def __aexit__(
@@ -257,4 +345,4 @@ class Visit:
         try:
             await self._shown.__aexit__(kind, error, trace)
         finally:
-            await self._thread.stop()
+            await self.thread.stop()

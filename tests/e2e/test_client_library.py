@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trio
@@ -79,6 +80,29 @@ def test_asyncio_a_body_is_cancelled_when_its_lease_is_lost(cluster: Cluster) ->
                     await asyncio.sleep(PATIENCE)
             assert task.cancelling() == 0
             assert await db.get("l") is None
+
+    asyncio.run(main())
+
+
+def test_asyncio_blocked_loop_loses_its_lock_and_registration(cluster: Cluster) -> None:
+    async def take_over() -> None:
+        async with connect(cluster) as db, db.lock("hung", wait=PATIENCE):
+            with trio.fail_after(PATIENCE):
+                async for instances in db.registry("hung-service").changes():
+                    if not instances:
+                        break
+            assert await db.registry("hung-service").instances() == {}
+
+    async def main() -> None:
+        async with connect(cluster) as db, db.registry("hung-service").register("a", ttl=2):
+            with pytest.raises(tercet.LeaseLost):
+                async with db.lock("hung", ttl=2):
+                    with ThreadPoolExecutor() as pool:
+                        pool.submit(trio.run, take_over).result()  # blocks the loop
+            async with asyncio.timeout(PATIENCE):
+                async for instances in db.registry("hung-service").changes():
+                    if instances:
+                        break
 
     asyncio.run(main())
 
