@@ -73,7 +73,8 @@ class Restored:
     def changes(self) -> Iterator[Change]:
         """All rows; the one that makes them valid comes last."""
         for (bucket, key), value in self._machine.take_changes().items():
-            yield bucket, key, value
+            if value is not None:  # a new backend has nothing to delete, and rejects the v2 root's empty key
+                yield bucket, key, value
         yield from restored_rows(self._source.machines())
         for chunk in cut_chunks(self._records()):
             key = chunk_key(place_of(chunk[0]))
