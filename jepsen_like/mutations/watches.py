@@ -78,7 +78,8 @@ def _b28_starved() -> AbstractContextManager[None]:
 
 async def _open_from_now(self: Watch) -> None:
     if self.reconnects:
-        self.next_revision = 0
+        self.next_revision = self._replay_from = 0
+        self._last_events = ()
     await _open(self)
 
 

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from .client import Client, open_client
     from .connection import Patience
     from .errors import (
+        ClusterRestored,
         Compacted,
         ConnectionLost,
         NotProcessed,
@@ -44,8 +45,8 @@ if TYPE_CHECKING:
     from .watch import Watch
 
 __all__ = [
-    "Client", "Compacted", "Compare", "ConnectionLost", "Delete", "DeleteResult", "Event", "Get",
-    "GetResult", "Header", "KeepAlive", "KeyValue", "Lease", "LeaseState", "Member", "NotProcessed",
+    "Client", "ClusterRestored", "Compacted", "Compare", "ConnectionLost", "Delete", "DeleteResult", "Event",
+    "Get", "GetResult", "Header", "KeepAlive", "KeyValue", "Lease", "LeaseState", "Member", "NotProcessed",
     "Patience", "Put", "PutResult", "RequestTimedOut", "Status", "Txn", "TxnResult", "Unreachable", "Watch",
     "WatchBatch", "WatchCancelled", "open_client", "prefix_end",
 ]
@@ -54,7 +55,8 @@ _PLACES = {
     "client": ("Client", "open_client"),
     "connection": ("Patience",),
     "errors": (
-        "Compacted", "ConnectionLost", "NotProcessed", "RequestTimedOut", "Unreachable", "WatchCancelled",
+        "ClusterRestored", "Compacted", "ConnectionLost", "NotProcessed", "RequestTimedOut", "Unreachable",
+        "WatchCancelled",
     ),
     "lease": ("KeepAlive",),
     "prefix": ("prefix_end",),

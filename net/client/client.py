@@ -241,9 +241,27 @@ class Client(LeaseCalls):
         start_revision: int = 0,
         prev_kv: bool = False,
         progress_notify: bool = False,
+        track_progress: bool = False,
+        seen_revision: int = 0,
+        resume: bool = True,
     ) -> Watch:
-        """A watch for ``async with``; ``start_revision`` 0: from now on."""
-        return Watch(self, key, range_end, start_revision, prev_kv, progress_notify)
+        """Return a watch, for ``async with``.
+
+        Args:
+            key: The key, or the start of the range.
+            range_end: The exclusive end of the range; empty: one key.
+            start_revision: The first revision to deliver; 0: from now on.
+            prev_kv: Include each key's previous value.
+            progress_notify: Receive the server's periodic progress notifications.
+            track_progress: Also request notifications where that is safe, so that the resume revision of an
+                idle watch stays ahead of compaction.
+            seen_revision: A revision that the caller has seen; a cluster below it was restored. 0: none.
+            resume: Reconnect after a lost stream. False: raise ``ConnectionLost``.
+        """
+        return Watch(
+            self, key, range_end, start_revision, prev_kv=prev_kv, progress_notify=progress_notify,
+            track_progress=track_progress, seen_revision=seen_revision, resume=resume,
+        )  # fmt: skip
 
     # The cluster.
 

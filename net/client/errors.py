@@ -14,8 +14,8 @@ from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 
 __all__ = [
-    "Compacted", "ConnectionLost", "NotProcessed", "RequestTimedOut", "Unreachable", "WatchCancelled",
-    "rpc_error",
+    "ClusterRestored", "Compacted", "ConnectionLost", "NotProcessed", "RequestTimedOut", "Unreachable",
+    "WatchCancelled", "rpc_error",
 ]
 
 
@@ -60,6 +60,26 @@ class Compacted(Rejected):
     def __init__(self, compact_revision: int) -> None:
         super().__init__(f"revisions before {compact_revision} have been compacted")
         self.compact_revision = compact_revision
+
+
+class ClusterRestored(Compacted):
+    """The cluster no longer has the history that a watch has seen: it was restored from a backup or replaced.
+
+    Events that the watch delivered may have been undone. Recover as from ``Compacted``: discard what was
+    derived from the watch, list the keys, and watch from the listing's revision. ``compact_revision`` is 0.
+
+    Example::
+
+        try:
+            async for event in db.watch(prefix="jobs/", since=1_000_000):  # saved before the restore
+                break
+        except tercet.ClusterRestored:
+            jobs = await db.range(prefix="jobs/")  # then watch with since=jobs.revision
+    """
+
+    def __init__(self, evidence: str) -> None:
+        super().__init__(0)
+        self.args = (f"{evidence}: the cluster was restored or replaced; list the keys and watch again",)
 
 
 class WatchCancelled(Rejected):

@@ -165,16 +165,23 @@ class Database:
     def watch(
         self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, since: int | None = None
     ) -> Changes[AnyStr]:
-        """Every change of a key, or of all that begin with ``prefix``.
+        """Return the changes of a key, or of all keys with a prefix, each exactly once and in order.
 
         Args:
             key: One key.
-            prefix: All keys that begin so.
-            since: A revision: what happened after it is told first. With a listing's ``revision`` nothing is
-                missed between the two and nothing told twice. None: from now on.
+            prefix: All keys that start with it.
+            since: Deliver the changes after this revision, which the cluster must have reached; a higher one
+                raises ``ClusterRestored``. With a listing's ``revision`` the watch continues that listing
+                without a gap or an overlap. None: from now on.
         """
         (start, end), read = span_of(key, prefix)
-        watch = self._client.watch(start, range_end=end, start_revision=0 if since is None else since + 1)
+        watch = self._client.watch(
+            start,
+            range_end=end,
+            start_revision=0 if since is None else since + 1,
+            track_progress=True,
+            seen_revision=since or 0,
+        )
         return Changes(watch, read)
 
     def views(self, *, prefix: AnyStr) -> Views[dict[AnyStr, AnyStr]]:

@@ -46,11 +46,12 @@ class Changes(Generic[AnyStr]):
         return self
 
     async def __anext__(self) -> Event[AnyStr]:
-        """The next change, however long it takes.
+        """Return the next change, without a time limit. A cancelled call loses no change.
 
         Raises:
-            Compacted: Some changes have been forgotten: list the keys, and go on from there.
-            WatchCancelled: The cluster ended the watch, as when its user may not read the keys any more.
+            Compacted: Undelivered revisions were compacted. List the keys and watch from that revision.
+            ClusterRestored: The cluster was restored or replaced. Recover in the same way.
+            WatchCancelled: The server ended the watch, for example because the user lost read permission.
         """
         while not self._waiting:
             batch = await self._watch.receive()

@@ -29,7 +29,7 @@ __all__ = ["Visit"]
 
 
 class _BodyFailed(Exception):
-    """Raised inside a Trio scope in place of the exception of its asyncio body."""
+    """Raised inside a Trio scope instead of the exception of its asyncio body."""
 
 
 class _Closed(RuntimeError):
@@ -208,7 +208,7 @@ class Shown:
         def call(*arguments: Any, **options: Any) -> Any:
             given = {key: self._hand_over(value) for key, value in options.items()}
             bound = partial(found, *map(self._hand_over, arguments), **given)
-            return self._answer(bound) if inspect.iscoroutinefunction(found) else show(self._thread, bound())
+            return self._await(bound) if inspect.iscoroutinefunction(found) else show(self._thread, bound())
 
         return call
 
@@ -225,7 +225,7 @@ class Shown:
 
         return function
 
-    async def _answer(self, function: Callable[[], Awaitable[Any]]) -> Any:
+    async def _await(self, function: Callable[[], Awaitable[Any]]) -> Any:
         operation = _Operation(self._thread, function)
         await operation.wait()
         return show(self._thread, operation.result())

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
     from tercet.jepsen_like.testing.local_cluster import LocalCluster
     from tercet.jepsen_like.testing.simulate import simulate
-    from tercet.net.client.errors import Compacted, Unreachable
+    from tercet.net.client.errors import ClusterRestored, Compacted, Unreachable
     from tercet.net.database.conflict import Conflict
     from tercet.net.database.connect import connect
     from tercet.net.database.database import Database
@@ -39,11 +39,11 @@ if TYPE_CHECKING:
     from tercet.sim.testbed.world import SimulatedWorld
 
 __all__ = [
-    "Changes", "Compacted", "Conflict", "Database", "Election", "Event", "Held", "Job", "Key", "KeyValue",
-    "Lease", "LeaseLost", "Listing", "LocalCluster", "MemberStopped", "NotAcquired", "Office", "Outcome",
-    "OutcomeUnknown", "Queue", "Registry", "Rejected", "SimulatedHost", "SimulatedWorld", "StateMachine",
-    "TercetError", "Transaction", "Unreachable", "Views", "__version__", "command", "connect", "member",
-    "query", "simulate",
+    "Changes", "ClusterRestored", "Compacted", "Conflict", "Database", "Election", "Event", "Held", "Job",
+    "Key", "KeyValue", "Lease", "LeaseLost", "Listing", "LocalCluster", "MemberStopped", "NotAcquired",
+    "Office", "Outcome", "OutcomeUnknown", "Queue", "Registry", "Rejected", "SimulatedHost", "SimulatedWorld",
+    "StateMachine", "TercetError", "Transaction", "Unreachable", "Views", "__version__", "command", "connect",
+    "member", "query", "simulate",
 ]
 
 #: The module of each name, which must be imported above, too, for editors and type checkers.
@@ -53,7 +53,7 @@ _PLACES = {
     "core.errors": ("OutcomeUnknown", "Rejected", "TercetError"),
     "jepsen_like.testing.local_cluster": ("LocalCluster",),
     "jepsen_like.testing.simulate": ("simulate",),
-    "net.client.errors": ("Compacted", "Unreachable"),
+    "net.client.errors": ("ClusterRestored", "Compacted", "Unreachable"),
     "net.database.connect": ("connect",),
     "net.database.conflict": ("Conflict",),
     "net.database.database": ("Database",),

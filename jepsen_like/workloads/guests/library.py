@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client import Client, Compacted, WatchCancelled
+from tercet.net.client import Client, ClusterRestored, Compacted, WatchCancelled
 from tercet.net.client.prefix import prefix_end
 from tercet.net.client.values import Compare
 from tercet.net.database.conflict import Conflict
@@ -344,6 +344,8 @@ class _Scene:
                     told.append(event)
                     if len(told) == len(self.told):
                         break
+            except ClusterRestored as error:
+                raise Wrong(f"a watch reported a restore that did not happen: {error}") from None
             except (Compacted, WatchCancelled):
                 return
         if scope.cancelled_caught and not self.guest.last:
