@@ -47,6 +47,7 @@ __all__ = [
     "NOT_ENOUGH_STARTED",
     "NOT_LEADER",
     "NOT_PROPOSED",
+    "NOT_READY",
     "NOT_SUPPORTED_FOR_LEARNER",
     "NO_LEADER",
     "NO_SPACE",
@@ -169,6 +170,8 @@ REQUEST_TOO_LARGE = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: request is
 TOO_MANY_REQUESTS = RpcRejected(Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 #: No member led for as long as the request could wait, so it was never proposed.
 NOT_PROPOSED = RpcRejected(Status.UNKNOWN, "context deadline exceeded")
+#: The member has started and has not yet applied everything that it may have acknowledged before.
+NOT_READY = RpcRejected(Status.UNAVAILABLE, "etcdserver: member has not caught up since it started")
 NO_LEADER = RpcRejected(Status.UNAVAILABLE, "etcdserver: no leader")
 NOT_LEADER = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: not leader")
 LEADER_CHANGED = RpcRejected(Status.UNAVAILABLE, "etcdserver: leader changed")

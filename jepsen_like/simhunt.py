@@ -66,6 +66,7 @@ AIMS: Final[Mapping[str, Aim]] = MappingProxyType(
         "V1": Aim("motifs:moved", (3,), "v2", 60),
         "V2": Aim("motifs:falling-in-turn", (3,), "v2", 60),
         "ack-before-fsync": Aim("motifs:unsynced-majority"),
+        "serve-before-replay": Aim("all", (3,), guests=("monotonic-reads",)),
         "progress-below-start": Aim("motifs:left-behind,slow-ears", (3,), "watch", 100),
     }
 )

@@ -2,10 +2,12 @@
 
 ``run_member`` is all there is: it runs until cancelled, on the real machine and in the simulator alike.
 Start: listeners are bound first (so that an occupied port is known before anything is written), then the
-log is recovered, then everything runs. Stop, when cancelled: a leader hands over first, the listeners close,
-what clients have under way may finish for a moment, then the loop ends and the log is closed. Whatever fails
-inside stops the whole member, and ``run_member`` raises it. A member that was removed from its cluster stops
-by itself, and ``run_member`` returns.
+log is recovered, then everything runs; client requests wait for the ``StartupGate``, and the member is ready
+once it has applied its own announcement.
+
+Stop, when cancelled: a leader hands over first, the listeners close, requests in flight may finish for a
+moment, then the loop ends and the log is closed. Any failure inside stops the whole member, and
+``run_member`` raises it. A member that was removed from its cluster stops, and ``run_member`` returns.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ from .server.front import Front
 from .server.front_limits import front_limits
 from .server.http import make_http1_handler, make_metrics_handler, only_http
 from .server.services import Services, build_methods
+from .server.startup_gate import StartupGate
 from .server.v2.site import V2Site
 from .startup.adopt import adopt_etcd_directory
 from .startup.announcing import keep_version, log_soft_state, publish, publish_machines
@@ -69,11 +72,16 @@ HAND_OVER_POLL_SECONDS: Final = 0.01
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A member that runs, as ``run_member`` tells its starter; addresses are ``host:port``."""
+    """A started member, as ``run_member`` reports it; addresses are ``host:port``.
+
+    ``ready`` is set once the member has applied its own announcement, which takes a leader and a quorum
+    (etcd's ``ReadyNotify``). ``methods`` bypasses the ``StartupGate``: wait for ``ready`` before calling it.
+    """
 
     node: Node
     methods: Methods
     console: Console
+    ready: trio.Event
     client_addresses: tuple[str, ...]
     peer_addresses: tuple[str, ...]
     metrics_addresses: tuple[str, ...] = ()
@@ -82,7 +90,7 @@ class Running:
 async def run_member(
     world: World, config: MemberConfig, *, task_status: trio.TaskStatus[Running] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Run one member until cancelled; started once it takes requests, which may be before there is a leader.
+    """Run one member until cancelled; started once it listens, which is before ``Running.ready``.
 
     Returns by itself when the member has been removed from its cluster.
 
@@ -161,16 +169,19 @@ class _Member:
             snapshot_handler=self._snapshots.serve,
         )
         self._v2 = V2Site(world, node, config, self._services, peers, self._peer_server)
+        self._ready = trio.Event()
+        gate = StartupGate(world.clock, node)
         self._client_http = make_http1_handler(
-            node, config, self._services, self._v2 if config.enable_v2 else None
+            node, config, self._services, self._v2 if config.enable_v2 else None, gate
         )
         self._front = Front(
             world,
             self._services,
             None if config.listen_client_http_urls else self._client_http,
             limits=front_limits(config),
+            gate=gate,
         )
-        self._metrics_http = make_metrics_handler(node, config)
+        self._metrics_http = make_metrics_handler(node, config, gate)
         metrics = getattr(world.probe, "metrics", None)
         if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
             metrics.add_source(lambda: peer_samples(peers, self._peer_server))
@@ -224,6 +235,7 @@ class _Member:
                     self.node,
                     self._services,
                     self._services.console,
+                    self._ready,
                     tuple(listener.address for listener in listeners.client),
                     tuple(listener.address for listener in listeners.peer),
                     tuple(listener.address for listener in listeners.metrics),
@@ -293,7 +305,6 @@ class _Member:
                     nursery.start_soon(self._front.run)
                     nursery.start_soon(self._services.run)
                     nursery.start_soon(self._v2.run)
-                    nursery.start_soon(publish, self._world, self._config, self.node)
                     nursery.start_soon(keep_version, self._world, self._config, self.node)
                     nursery.start_soon(publish_machines, self._world, self.node)
                     nursery.start_soon(self._versions.run)
@@ -311,15 +322,23 @@ class _Member:
                         await self._corruption.check_at_start()
                     for listener in listeners.client:
                         nursery.start_soon(listeners.client_places.fill, listener, self._front.serve)
-                        self._world.probe.log(
-                            "info", "ready to serve client requests", address=listener.address
-                        )
+                    nursery.start_soon(self._become_ready, listeners)
                     task_status.started(scope.cancel)
                     # Whoever was cancelled meanwhile has not got ``stop``, and will not call it.
                     scope.shield = trio.current_effective_deadline() > -math.inf
         except BaseException:
             self._failed = True
             raise
+
+    async def _become_ready(self, listeners: Listeners) -> None:
+        """Announce this member through the log, then report readiness.
+
+        The announcement follows the whole recovered log, so the ``StartupGate`` is open once it is applied.
+        """
+        await publish(self._world, self._config, self.node)
+        for listener in listeners.client:
+            self._world.probe.log("info", "ready to serve client requests", address=listener.address)
+        self._ready.set()
 
     async def _stop_in_order(self, listeners: Listeners) -> None:
         self._world.probe.log("info", "stopping", name=self._config.name)

@@ -154,7 +154,7 @@ async def _serve(world: World, config: MemberConfig, player: Callable[[], Player
                 running: Running | None = await nursery.start(_run_and_end, world, config, scope)
                 _settle_collector()
                 _wake_disk_threads_soon()
-                _tell_supervisor(world.environment.get("NOTIFY_SOCKET", ""))
+                nursery.start_soon(_notify_when_ready, world, running)
                 if running is not None:
                     running.console.player = player
                     _tell_addresses(world, running)
@@ -165,10 +165,17 @@ async def _serve(world: World, config: MemberConfig, player: Callable[[], Player
     return 0
 
 
+async def _notify_when_ready(world: World, running: Running | None) -> None:
+    """Notify systemd once the member is ready; a proxy (None) is ready as soon as it listens."""
+    if running is not None:
+        await running.ready.wait()
+    _tell_supervisor(world.environment.get("NOTIFY_SOCKET", ""))
+
+
 def _tell_addresses(world: World, running: Running) -> None:
     world.probe.log(
         "info",
-        "serving",
+        "listening",
         clients=list(running.client_addresses),
         peers=list(running.peer_addresses),
         member_id=f"{running.node.member_id:x}",
@@ -244,7 +251,7 @@ def _stop_on_signal(world: World, scope: trio.CancelScope) -> Iterator[None]:
 
 
 def _tell_supervisor(address: str) -> None:
-    """Tell systemd that requests are taken: ``Type=notify``. "": nobody wants to know."""
+    """Send ``READY=1`` to the socket of a ``Type=notify`` systemd unit; do nothing for an empty address."""
     if address:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.connect("\0" + address[1:] if address.startswith("@") else address)

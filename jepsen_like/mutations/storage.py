@@ -1,4 +1,4 @@
-"""Planted bugs of what is on disk: B22, B23, B24, B29 and B30 of the bug zoo, in the drivers."""
+"""Planted bugs in the storage drivers and in recovery."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from tercet.core.raft.types import Effects, Persisted
 from tercet.core.wal import Tail
 from tercet.net.loop.core_loop import CoreLoop
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
+from tercet.net.server.startup_gate import StartupGate
 from tercet.net.storage.keeper import Keeper, KeptNode
 from tercet.net.storage.log import Storage
 from tercet.net.world import Backend, Change, Probe
@@ -101,6 +102,10 @@ def _b30() -> AbstractContextManager[None]:
     return replaced(SnapshotReceiver, "_begin", _begin_at_any_time)
 
 
+def _serve_before_replay() -> AbstractContextManager[None]:
+    return replaced(StartupGate, "_has_caught_up", lambda _: True)
+
+
 MUTATIONS = (
     Mutation(
         "B22",
@@ -140,6 +145,14 @@ MUTATIONS = (
         "A snapshot may take the place of another that is just being installed.",
         "a follower that lags, and two snapshots in a short time",
         _b30,
+        world="simulated",
+    ),
+    Mutation(
+        "serve-before-replay",
+        "Tercet",
+        "A restarted member serves clients before it has applied its recovered log.",
+        "a restart right after a write, and a serializable read before the member has caught up",
+        _serve_before_replay,
         world="simulated",
     ),
 )

@@ -63,8 +63,8 @@ async def member(
 ) -> AsyncIterator[Database]:
     """Run a member of a cluster in this program, for ``async with``, on Trio; gives a client of its own.
 
-    The body begins when the cluster has a leader, and in a new one with ``machines`` when all members have
-    come, however long that takes (``trio.fail_after`` bounds it). When it ends, the member stops in order.
+    The body begins when the member has caught up with a leader, and in a new cluster with ``machines`` when
+    all members have started; only ``trio.fail_after`` bounds the wait. When the body ends, the member stops.
     Others reach the member on its ports meanwhile, as any other. It shares the program's only loop: who
     blocks that for an election timeout makes the others elect another leader.
 
@@ -177,24 +177,24 @@ class _Own:
         self._waits_for_all = bool(config.machines) and not world.disk.exists(config.log_folder)
 
     async def begun(self) -> Running:
-        """Wait until requests can be answered."""
+        """Wait until the member is ready and has a state at least as new as before its restart."""
         await self._ready.wait()
         assert self._running is not None
+        await self._running.ready.wait()
         return self._running
 
     def started(self, value: Running | None = None) -> None:
         """See ``trio.TaskStatus``."""
         assert value is not None
         self._running = value
-        value.node.on_soft_state.append(lambda _: self._look())
         value.node.on_members.append(self._look)
         self._look()
 
     def _look(self) -> None:
         assert self._running is not None
-        node = self._running.node
-        have_come = all(one.client_urls for one in node.members())
-        if node.leader_id and (have_come or not self._waits_for_all):
+        members = self._running.node.members()
+        have_come = bool(members) and all(one.client_urls for one in members)
+        if have_come or not self._waits_for_all:
             self._ready.set()
 
     async def run(self) -> None:

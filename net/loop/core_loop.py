@@ -120,7 +120,7 @@ class CoreLoop:
         #: Writes the dirty client connections; set once the front door is there.
         self.flush: Callable[[], None] = _nothing
         #: Called in the node's task when entries have been applied.
-        self.on_applied: Callable[[], None] = _nothing
+        self.on_applied: list[Callable[[], None]] = []
         #: Called in the node's task when role, leader or term have changed.
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         #: Set before ``run`` by who builds the member; without it members that need a snapshot wait.
@@ -315,7 +315,8 @@ class CoreLoop:
         applier = self._applier
         refused, applier.refused = tuple(applier.refused), []
         self._step(Applied(applier.applied_index, refused))
-        self.on_applied()
+        for listener in self.on_applied:
+            listener()
 
     def _warn_of_slow_apply(self, entries: int, took: float) -> None:
         self._world.probe.count("etcd_server_slow_apply_total")

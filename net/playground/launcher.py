@@ -206,7 +206,8 @@ class Launcher:
         else:
             raise Refused(self._lost(member))
         while member.runs():
-            if "error" in await self._ask(member, "/v3/maintenance/status"):
+            # Not the status: a restarted member may hold that request until there is a quorum again.
+            if "error" in await ask(member.plan.client_url, "/version", method="GET"):
                 await trio.sleep(POLL_SECONDS)
                 continue
             await self._both(f"{name} runs again. {await self._outlook()}", tell)

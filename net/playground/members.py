@@ -98,10 +98,13 @@ def _ends_with_us() -> tuple[str, ...]:
     return (program, "--pdeathsig", "TERM", "--") if program else ()
 
 
-async def ask(url: str, path: str, body: Json | None = None, seconds: float = 1.0, token: str = "") -> Json:
-    """One call through the gateway at a client URL, as the token's user; ``error`` tells what went wrong."""
+async def ask(
+    url: str, path: str, body: Json | None = None, seconds: float = 1.0, token: str = "", method: str = "POST"
+) -> Json:
+    """Send one JSON request to a client URL as the token's user; a failure is returned under ``error``."""
     headers = {"Authorization": token} if token else {}
-    request = urllib.request.Request(f"{url}{path}", json.dumps(body or {}).encode(), headers, method="POST")
+    data = json.dumps(body or {}).encode() if method == "POST" else None
+    request = urllib.request.Request(f"{url}{path}", data, headers, method=method)
 
     def call() -> Json:
         try:

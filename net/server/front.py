@@ -24,6 +24,7 @@ from .front_limits import FrontLimits
 from .grpc_connection import GrpcConnection
 from .grpc_metrics import front_samples
 from .shared import Shared
+from .startup_gate import StartupGate
 
 __all__ = ["Front", "serve_client_connection"]
 
@@ -42,6 +43,8 @@ class Front(Shared):
         http1_handler: serves a connection that does not speak HTTP/2; gets the bytes read so far. None:
             such connections are closed.
         limits: see ``FrontLimits``.
+        gate: while it is closed, an HTTP/2 connection gets no server preface, so that gRPC clients prefer
+            other members; the connection is closed if the gate does not open in time. None: no waiting.
     """
 
     def __init__(
@@ -51,12 +54,14 @@ class Front(Shared):
         http1_handler: Http1Handler | None = None,
         *,
         limits: FrontLimits | None = None,
+        gate: StartupGate | None = None,
     ) -> None:
         super().__init__(world, methods, limits or FrontLimits())
         metrics = getattr(world.probe, "metrics", None)
         if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
             metrics.add_source(lambda: front_samples(self, self.calls_under_way()))
         self._http1 = http1_handler
+        self._gate = gate
         self._connections: dict[GrpcConnection, None] = {}
         self._draining = False
         self._silent: dict[Connection, float] = {}  # until when they may be, the oldest first
@@ -93,7 +98,8 @@ class Front(Shared):
         try:
             first = await self._first_bytes(transport)
             if first.startswith(_MAGIC):
-                await self._serve_http2(transport, first)
+                if self._gate is None or await self._gate.wait():
+                    await self._serve_http2(transport, first)
             elif first and self._http1 is not None:
                 await self._http1(self.world, transport, first)
         finally:

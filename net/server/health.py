@@ -11,10 +11,11 @@ from typing import Any, Final
 
 import trio
 
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import NOT_READY, RpcError
 
 from ..config import MemberConfig
 from ..world import World
+from .startup_gate import StartupGate
 
 __all__ = ["ALARM_NAMES", "CHECKS", "READ_SECONDS", "HealthChecks", "health_body"]
 
@@ -31,8 +32,9 @@ CHECKS: Final = {
 class HealthChecks:
     """The checks of one member; each gives "" when all is well, otherwise the reason."""
 
-    def __init__(self, node: Any) -> None:
+    def __init__(self, node: Any, gate: StartupGate | None) -> None:
         self._node = node
+        self._gate = gate
 
     async def health(self, world: World, *, serializable: bool, exclude: Iterable[str]) -> str:
         """The reason why this member is not healthy, "" when it is."""
@@ -47,12 +49,14 @@ class HealthChecks:
         reason = await self.linearizable_read(world)
         return f"RANGE ERROR:{reason}" if reason else ""
 
-    async def run(self, world: World, name: str) -> str:
-        """Run one check by its name."""
+    async def run(self, world: World, endpoint: str, name: str) -> str:
+        """Run the check ``name`` of ``endpoint``, a key of ``CHECKS``. A closed gate fails only readyz."""
         if name == "linearizable_read":
             return await self.linearizable_read(world)
         if name == "data_corruption":
             return "alarm activated: CORRUPT" if "CORRUPT" in self._alarms() else ""
+        if endpoint == "readyz" and self._gate is not None and not self._gate.is_open:
+            return NOT_READY.message
         return ""  # serializable_read: this code runs, so the state machine can be read
 
     async def linearizable_read(self, world: World) -> str:

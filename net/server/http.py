@@ -18,6 +18,8 @@ from typing import Any, Final
 import h11
 import trio
 
+from tercet.core.rpc_errors import NOT_READY
+
 from ..config import MemberConfig
 from ..world import Connection, World
 from .admission import allowed_host, cors_headers, host_name, host_refusal
@@ -42,6 +44,7 @@ from .http_pages import (
 from .inner_call import metadata_of
 from .json_pages import JsonPages
 from .short_way import BUFFER_BYTES, SENT_BYTES, ShortPages, ShortWay
+from .startup_gate import GatedPages, StartupGate
 from .tidy_path import redirect
 from .web_socket import WebSocket, accepting_headers, asks_for_web_socket, with_token
 
@@ -65,7 +68,8 @@ _FROM_GRPC: Final = ("Grpc-Metadata-Content-Type", "application/grpc")
 
 
 def make_http1_handler(
-    node: Any, config: MemberConfig, methods: Methods | None, v2: V2Pages | None = None
+    node: Any, config: MemberConfig, methods: Methods | None, v2: V2Pages | None = None,
+    gate: StartupGate | None = None,
 ) -> Http1Handler:
     """Make the handler of connections that speak HTTP/1.1.
 
@@ -75,29 +79,35 @@ def make_http1_handler(
         methods: the services behind the gateway; None makes the handler of the peer port, which tells
             only the version and the members.
         v2: the pages of API 2; None: there are none.
+        gate: holds requests for client data while it is closed; None: no request is held.
     """
-    pages = Pages(node, config, methods, v2)
+    pages = Pages(node, config, methods, v2, gate)
     short: ShortPages | None = v2
     if pages.gateway is not None and config.enable_grpc_gateway:
         short = JsonPages(pages.gateway, v2)
-    return make_site_handler(pages, short)
+    if short is not None and gate is not None:
+        short = GatedPages(gate, short)
+    return make_site_handler(pages, short, gate)
 
 
-def make_metrics_handler(node: Any, config: MemberConfig) -> Http1Handler:
+def make_metrics_handler(node: Any, config: MemberConfig, gate: StartupGate | None = None) -> Http1Handler:
     """As ``make_http1_handler``, for an address that tells nothing but metrics and health."""
-    return make_site_handler(ScrapePages(node, config, None))
+    return make_site_handler(ScrapePages(node, config, None, gate=gate))
 
 
-def make_site_handler(site: Site, short_pages: ShortPages | None = None) -> Http1Handler:
+def make_site_handler(
+    site: Site, short_pages: ShortPages | None = None, gate: StartupGate | None = None
+) -> Http1Handler:
     """The handler of connections that ask for the pages of a site; see ``sparing_the_member``.
 
     Args:
         short_pages: what can be asked on the short way; None: everything takes the long one.
+        gate: a request on the general path waits for it, and gets 503 if it stays closed; None: no waiting.
     """
 
     async def handler(world: World, connection: Connection, first_bytes: bytes) -> None:
         if short_pages is None:
-            await _Exchange(world, connection, site).serve(first_bytes)
+            await _Exchange(world, connection, site, gate).serve(first_bytes)
             return
         config = site.config
 
@@ -110,7 +120,7 @@ def make_site_handler(site: Site, short_pages: ShortPages | None = None) -> Http
         while data is not None:
             data = await short.serve(data)
             if data is not None:
-                data = await _Exchange(world, connection, site).serve(data, once=True)
+                data = await _Exchange(world, connection, site, gate).serve(data, once=True)
 
     return sparing_the_member(handler)
 
@@ -127,10 +137,11 @@ def only_http(world: World, handler: Http1Handler) -> Callable[[Connection], Awa
 class _Exchange:
     """One connection."""
 
-    def __init__(self, world: World, connection: Connection, pages: Site) -> None:
+    def __init__(self, world: World, connection: Connection, pages: Site, gate: StartupGate | None) -> None:
         self._world = world
         self._connection = connection
         self._pages = pages
+        self._gate = gate
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
         self._left = False  # a stream broke off, most often since the client has ended its side
         self._method = ""  # of the request under way; "" before its head is known
@@ -211,6 +222,8 @@ class _Exchange:
         moved = redirect(request) if request.method != "OPTIONS" else None
         if moved is not None:
             raise moved
+        if self._gate is not None and not await self._gate.admit(request.path):
+            raise Answer(503, [JSON], error_body(int(NOT_READY.code), NOT_READY.message))
         served = gateway is not None and self._pages.config.enable_grpc_gateway
         if gateway is None or not (served and gateway.owns(request.path)) or request.method == "OPTIONS":
             answer = await self._pages.answer(self._world, request)

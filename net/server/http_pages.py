@@ -22,6 +22,7 @@ from .gateway_json import dumps
 from .health import CHECKS, HealthChecks, health_body
 from .node_metrics import node_samples
 from .short_way import ShortPages
+from .startup_gate import StartupGate
 
 __all__ = [
     "CHUNKED", "JSON", "TEXT", "Answer", "Headers", "LongAnswer", "Pages", "Request", "ScrapePages", "Site",
@@ -108,12 +109,13 @@ class Pages:
     """What there is to see, and the gateway."""
 
     def __init__(
-        self, node: Any, config: MemberConfig, methods: Methods | None, v2: V2Pages | None = None
+        self, node: Any, config: MemberConfig, methods: Methods | None, v2: V2Pages | None = None,
+        gate: StartupGate | None = None,
     ) -> None:
         self._node = node
         self._v2 = v2
         self.config = config
-        self._health = HealthChecks(node)
+        self._health = HealthChecks(node, gate)
         console: Any = getattr(methods, "console", None)
         self._console: Callable[[World, Request], Awaitable[Answer]] | None = console and console.answer
         self._metrics: Metrics | None = None
@@ -197,7 +199,7 @@ class Pages:
         lines: list[str] = []
         failed = False
         for name in names:
-            reason = await self._health.run(world, name)
+            reason = await self._health.run(world, question, name)
             failed = failed or bool(reason)
             self._count_check(world, question, name, well=not reason)
             lines.append(f"[-]{name} failed: {reason}" if reason else f"[+]{name} ok")

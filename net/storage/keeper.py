@@ -61,7 +61,7 @@ class KeptNode(Protocol):
     @property
     def state(self) -> RaftState: ...
 
-    on_applied: Callable[[], None]
+    on_applied: list[Callable[[], None]]
 
     def happen(self, event: Event) -> None: ...
 
@@ -118,7 +118,7 @@ class Keeper:
     def attach(self, node: KeptNode) -> None:
         """This node's state is to be kept; to be called before ``run``."""
         self._node = node
-        node.on_applied = self._bed.wake
+        node.on_applied.append(self._bed.wake)
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         """A consistent state to be sent to another member, and what it stands for; the caller closes it."""

@@ -13,15 +13,18 @@ import pytest
 
 from .processes import HOST, PATIENCE, Cluster, environment, free_ports, wait_until
 
+READY = "ready to serve client requests"
+
 
 def test_the_log_goes_where_it_was_told_to(tmp_path: Path) -> None:
     one, two = tmp_path / "one.log", tmp_path / "two.log"
     with Cluster(tmp_path / "data", flags=[f"--log-outputs={one},stdout,{two}"]) as cluster:
+        wait_until("the member is ready", lambda: READY in cluster.members[0].log)
         assert cluster.members[0].stop() == 0
         assert one.read_bytes() == two.read_bytes() == cluster.members[0].log_path.read_bytes()
         lines = [json.loads(line) for line in one.read_text().splitlines()]
         assert {"level", "ts", "msg"} <= lines[0].keys()
-        assert "ready to serve client requests" in [line["msg"] for line in lines]
+        assert READY in [line["msg"] for line in lines]
 
 
 def test_console_lines_are_for_people(tmp_path: Path) -> None:
@@ -49,15 +52,31 @@ def test_a_log_that_cannot_be_is_an_error_at_once(flags: list[str], words: str) 
     assert words in done.stderr
 
 
-def test_the_supervisor_is_told_when_requests_are_taken(
+def test_readiness_is_logged_and_sent_to_systemd_only_with_a_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as supervisor:
         supervisor.bind(str(tmp_path / "notify"))
-        supervisor.settimeout(PATIENCE)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        with Cluster(tmp_path / "data"):
+        cluster = Cluster(tmp_path / "data", size=2)
+        first, second = cluster.members
+        try:
+            first.start()
+            wait_until("the first member listens", lambda: first.http("/version"))
+            for path in ("/livez", "/metrics"):
+                with urllib.request.urlopen(f"http://{first.endpoint}{path}", timeout=PATIENCE) as response:
+                    assert response.status == 200
+            assert READY not in first.log
+            with pytest.raises(BlockingIOError):
+                supervisor.recv(100, socket.MSG_DONTWAIT)
+
+            monkeypatch.delenv("NOTIFY_SOCKET")
+            second.start()
+            supervisor.settimeout(PATIENCE)
             assert supervisor.recv(100) == b"READY=1"
+            assert READY in first.log
+        finally:
+            cluster.end()
 
 
 def test_http_clients_can_have_ports_of_their_own(tmp_path: Path) -> None:

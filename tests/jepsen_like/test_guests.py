@@ -31,6 +31,7 @@ from tercet.net.database.transaction import Transaction
 from tercet.net.loop.reads import Done, Reads
 from tercet.net.server.services.contest import Contest
 from tercet.net.server.services.lease import LeaseService
+from tercet.net.server.startup_gate import StartupGate
 from tercet.net.upkeep.compactor import Compactor
 from tercet.net.upkeep.leases import LeaseKeeper
 from tercet.net.upkeep.v2_expiry import V2Expiry
@@ -116,6 +117,7 @@ MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "library": lambda patch: patch.setattr(Key, "missing", Key.exists),
     "machines": lambda patch: patch.setattr(Table, "__reversed__", Table.__iter__),
     "members": lambda patch: patch.setattr(Members, "_refuse_known_urls", lambda *_, **__: None),
+    "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
     "past": lambda patch: patch.setattr(Compactor, "_compact", nobody),
     "permissions": _look_at_first_keys,
     "queues": lambda patch: patch.setattr(Held, "is_held", lambda held: Compare.version(held.key, "=", 0)),

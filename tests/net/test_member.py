@@ -234,6 +234,7 @@ async def start_and_stop(settings: MemberConfig) -> list[str]:
         running: Running = await nursery.start(partial(run_member, world, settings))
         assert len(running.client_addresses) == len(settings.listen_client_urls)
         with trio.fail_after(90):
+            await running.ready.wait()
             while not running.node.machine.cluster_version:  # noqa: ASYNC110 - applied some time after the start
                 await trio.sleep(0.005)
         nursery.cancel_scope.cancel()
@@ -278,7 +279,8 @@ async def test_a_member_that_is_stopped_in_the_middle_of_its_start_ends(tmp_path
             world = real_world("n1", seed=1, write_log=partial(stop_at, moments, seen, scope))
             with trio.fail_after(PATIENCE):
                 async with trio.open_nursery() as nursery:
-                    await nursery.start(run_member, world, config(tmp_path))
+                    running: Running = await nursery.start(run_member, world, config(tmp_path))
+                    await running.ready.wait()
                     started = len(seen) < moments
                     nursery.cancel_scope.cancel()
     assert moments > 2

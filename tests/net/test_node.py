@@ -64,7 +64,7 @@ def test_an_error_stops_the_node_though_an_answer_before_it_has_led_to_another_p
             def fail() -> None:
                 raise Corruption("the machine cannot go on")
 
-            bench.node.on_applied = fail
+            bench.node.on_applied.append(fail)
             bench.node.propose(Command.PUT, put(b"a"), lambda _: bench.put(b"b"))
             await bench.settle()
             nursery.cancel_scope.cancel()

@@ -13,7 +13,8 @@ from tercet.net import process
 
 async def run_member(world, config, *, task_status):
     node = Thing(member_id=1, cluster_id=1)
-    task_status.started(Thing(node=node, console=Thing(), client_addresses=(), peer_addresses=()))
+    addresses = {"client_addresses": (), "peer_addresses": ()}
+    task_status.started(Thing(node=node, console=Thing(), ready=trio.Event(), **addresses))
     os.kill(os.getpid(), signal.SIGTERM)
     try:
         await trio.sleep_forever()

@@ -26,6 +26,7 @@ from .ledger import Ledger
 from .library import play_library
 from .machines import play_machines
 from .members import play_members
+from .monotonic_reads import play_monotonic_reads
 from .past import RETENTION_SECONDS, play_past
 from .permissions import play_permissions
 from .queues import play_queues
@@ -92,6 +93,7 @@ GUESTS: Final[Mapping[str, Invitation]] = MappingProxyType(
         "members": Invitation(
             play_members, 800, options={"strict_reconfig_check": False}, by_gateway=False
         ),
+        "monotonic-reads": Invitation(play_monotonic_reads, 20, fault="rolling-restart"),
         "past": Invitation(play_past, 500, options={"auto_compaction_retention": RETENTION_SECONDS}),
         "permissions": Invitation(play_permissions, 2000, fault="auth", by_gateway=False),
         "queues": Invitation(play_queues, 800, clients=2),

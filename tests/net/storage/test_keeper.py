@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import ClassVar
@@ -75,6 +76,7 @@ class FakeNode:
         self.machine = machine
         self.storage = storage
         self.events: list[Event] = []
+        self.on_applied: list[Callable[[], None]] = []
         self.persisted = machine.applied_index
         self.leadership: SimpleNamespace | None = None
 
