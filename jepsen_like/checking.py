@@ -9,22 +9,46 @@ from __future__ import annotations
 import msgspec
 
 from .checkers.etcd import examine
+from .checkers.etcd_facts import validate_etcd
 from .checkers.guests import check_guests, is_guests
 from .checkers.hashes import check_hashes
 from .checkers.lease import check_leases
 from .checkers.linearizable import check_linearizable
-from .checkers.models import MODELS
+from .checkers.models import MODELS, Register
 from .checkers.own import check_own
 from .checkers.refusals import check_refusals
 from .checkers.retention import check_forgotten
-from .checkers.v2 import check_v2
+from .checkers.v2 import check_v2, validate_v2
 from .checkers.verdict import Limits, Verdict
 from .checkers.watch import check_watches
-from .history import History
+from .history import Header, History, Operation
 
-__all__ = ["MODEL_NAMES", "check_history"]
+__all__ = ["MODEL_NAMES", "check_history", "validate_operation"]
 
 MODEL_NAMES = ("etcd", "own", "v2", *sorted(MODELS))
+
+
+def validate_operation(model: str | None, header: Header, operation: Operation) -> None:
+    """Raise ``ValueError`` unless the model understands the operation; None is the header's model."""
+    name = _model_name(model, header)
+    if header.guests and is_guests(operation):
+        return
+    if name == "etcd":
+        validate_etcd(operation)
+    elif name == "v2":
+        validate_v2(operation)
+    elif name in MODELS:
+        MODELS[name].validate(operation)
+
+
+def _model_name(model: str | None, header: Header) -> str:
+    """Return the model to use. Only a search model can replace the header's, and not "v2" or "own"."""
+    name = model or header.model
+    if name not in MODEL_NAMES:
+        raise ValueError(f"unknown model {name!r}: need one of {', '.join(MODEL_NAMES)}")
+    if name != header.model and (name not in MODELS or header.model in ("v2", "own")):
+        raise ValueError(f"the {name} model does not fit a history of the {header.model} model")
+    return name
 
 
 def check_history(
@@ -47,16 +71,21 @@ def check_history(
 
 def _check_alone(history: History, model: str | None, limits: Limits | None, *, core: bool) -> Verdict:
     """What is no guest's."""
-    name = model or history.header.model
+    name = _model_name(model, history.header)
     if name == "etcd":
         return _check_etcd(history, limits)
     if name == "v2":
         return check_v2(history)
     if name == "own":
         return check_own(history)
-    if name not in MODELS:
-        raise ValueError(f"unknown model {name!r}: need one of {', '.join(MODEL_NAMES)}")
-    return check_linearizable(history.operations, MODELS[name], limits, core=core)
+    if history.watches:
+        raise ValueError(f"the {name} model does not support watches")
+    chosen = MODELS[name]
+    if history.header.initial is not None:
+        if not isinstance(chosen, Register):
+            raise ValueError(f"the {name} model has no initial value")
+        chosen = type(chosen)(history.header.initial)
+    return check_linearizable(history.operations, chosen, limits, core=core)
 
 
 def _check_etcd(history: History, limits: Limits | None) -> Verdict:

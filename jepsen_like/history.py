@@ -14,7 +14,7 @@ watch after the other, in the order in which they were finished. Values are froz
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -32,7 +32,10 @@ __all__ = [
     "Outcome",
     "Request",
     "Result",
+    "Scalar",
+    "Term",
     "Txn",
+    "Validator",
     "Value",
     "View",
     "Watch",
@@ -41,13 +44,16 @@ __all__ = [
     "decode",
     "decode_lines",
     "encode",
-    "from_pairs",
 ]
 
 Outcome: TypeAlias = Literal["ok", "fail", "info"]
 
 
-class Kv(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class _Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+    """Decoding rejects unknown fields: a misspelled field must not be read as its default."""
+
+
+class Kv(_Record, frozen=True, array_like=True):
     """One key as etcd shows it. ``version`` counts the puts since ``create_revision``, from 1."""
 
     key: str
@@ -58,7 +64,7 @@ class Kv(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lease: int = 0
 
 
-class View(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class View(_Record, frozen=True, omit_defaults=True):
     """How a get wants its range shown; "" and 0 are etcd's own defaults.
 
     ``order`` is ascend or descend, ``target`` key, version, create, mod or value. The bounds are on the
@@ -76,7 +82,7 @@ class View(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     max_create: int = 0
 
 
-class Comparison(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Comparison(_Record, frozen=True, array_like=True):
     """One guard of a transaction: ``target`` is value, version, create, mod or lease, ``relation`` = != < >.
 
     With a ``range_end`` every key of the range must hold.
@@ -89,7 +95,7 @@ class Comparison(msgspec.Struct, frozen=True, array_like=True, gc=False):
     range_end: str = ""
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Request(_Record, frozen=True, array_like=True):
     """What is asked of the keys, alone or as a step of a transaction: ``f`` is put, get, delete or txn.
 
     The fields are those of ``Operation``.
@@ -107,7 +113,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
     txn: Txn | None = None
 
 
-class Txn(msgspec.Struct, frozen=True, gc=False, tag="txn"):
+class Txn(_Record, frozen=True, tag="txn"):
     """A transaction as asked: ``then`` when every comparison holds, else ``otherwise``."""
 
     compare: tuple[Comparison, ...]
@@ -115,7 +121,7 @@ class Txn(msgspec.Struct, frozen=True, gc=False, tag="txn"):
     otherwise: tuple[Request, ...] = ()
 
 
-class Answer(msgspec.Struct, frozen=True, omit_defaults=True, gc=False, tag="answer"):
+class Answer(_Record, frozen=True, omit_defaults=True, tag="answer"):
     """What etcd answered.
 
     ``revision`` is the header's (0 inside a transaction's answers). ``kvs`` are a get's results, or the
@@ -132,11 +138,21 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True, gc=False, tag="ans
     answers: tuple[Answer, ...] = ()
 
 
-Value: TypeAlias = bool | int | str | tuple[int | str | None, ...] | Txn | None
-Result: TypeAlias = bool | int | str | tuple[int | str | None, ...] | Answer | None
+class Term(_Record, frozen=True, tag="term"):
+    """A value other than an integer, a string or None, e.g. an EDN keyword. It equals only the same text."""
+
+    text: str
+
+    def __repr__(self) -> str:
+        return self.text
 
 
-class Operation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False, tag="op", tag_field="type"):
+Scalar: TypeAlias = int | str | Term | None
+Value: TypeAlias = bool | Scalar | tuple[Scalar, ...] | Txn
+Result: TypeAlias = bool | Scalar | tuple[Scalar, ...] | Answer
+
+
+class Operation(_Record, frozen=True, omit_defaults=True, tag="op", tag_field="type"):
     """One call of one process.
 
     ``f`` and ``value`` are what was asked: read, write, cas (value: the pair from, to), put, append, get,
@@ -165,7 +181,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False, tag="
     error: str = ""  # why the outcome is not ok; when it is, what a user's own workload found wrong
 
 
-class WatchEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class WatchEvent(_Record, frozen=True, omit_defaults=True):
     """One event of a watch. A delete's ``kv`` carries the key and the revision of the deletion only."""
 
     f: Literal["put", "delete"]
@@ -173,7 +189,7 @@ class WatchEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     prev: Kv | None = None
 
 
-class WatchBatch(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class WatchBatch(_Record, frozen=True, omit_defaults=True):
     """One response of a watch stream. Without events it is a progress notification."""
 
     time: int
@@ -181,7 +197,7 @@ class WatchBatch(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     events: tuple[WatchEvent, ...] = ()
 
 
-class Watch(msgspec.Struct, frozen=True, omit_defaults=True, gc=False, tag="watch", tag_field="type"):
+class Watch(_Record, frozen=True, omit_defaults=True, tag="watch", tag_field="type"):
     """One watch from its creation to its end: what was asked and every batch in the order of arrival.
 
     ``start_revision`` 0 means from ``created_revision`` + 1 on. ``compact_revision`` is set when the server
@@ -203,7 +219,7 @@ class Watch(msgspec.Struct, frozen=True, omit_defaults=True, gc=False, tag="watc
     owed: int = 0
 
 
-class Header(msgspec.Struct, frozen=True, omit_defaults=True, tag="history", tag_field="type"):
+class Header(_Record, frozen=True, omit_defaults=True, tag="history", tag_field="type"):
     """The first line of a file: which model checks it, and what is known of the store at the start.
 
     ``closed`` says that nobody else wrote to the store, so every revision must be accounted for. ``healed``
@@ -213,6 +229,7 @@ class Header(msgspec.Struct, frozen=True, omit_defaults=True, tag="history", tag
     ``handover_seconds`` what of a lease's counted time each of these may cost; 0: all of it. ``guests``: who
     else wrote to the store, below ``g/`` only: revisions may be theirs, keys elsewhere never are.
     ``retention``: members compact by themselves what is older than so many seconds; 0: they never do.
+    ``initial``: the value of every register before its first write (register models only).
     """
 
     model: str = "etcd"
@@ -227,6 +244,7 @@ class Header(msgspec.Struct, frozen=True, omit_defaults=True, tag="history", tag
     handover_seconds: float = 0.0
     guests: tuple[str, ...] = ()
     retention: float = 0.0
+    initial: Scalar = None
 
 
 class History(msgspec.Struct, frozen=True):
@@ -246,6 +264,9 @@ class History(msgspec.Struct, frozen=True):
         return len(self.operations)
 
 
+#: Raises ``ValueError`` for an operation that cannot be checked in a history with this header.
+Validator: TypeAlias = Callable[[Header, Operation], None]
+
 #: What the first item of a history's file says.
 FORMAT = "tercet-history"
 _decoder: msgspec.json.Decoder[Header | Operation | Watch] = msgspec.json.Decoder(Header | Operation | Watch)
@@ -256,15 +277,15 @@ def encode(history: History) -> bytes:
     return b"".join(write_sequence(FORMAT, 1, (history.header, *history.operations, *history.watches)))
 
 
-def decode(data: bytes) -> History:
-    """Read what ``encode`` wrote. Raises ``ValueError`` naming the item that is wrong."""
+def decode(data: bytes, validate: Validator | None = None) -> History:
+    """Read what ``encode`` wrote. Raises ``ValueError`` with the number of an item that is not valid."""
     _, items = read_sequence(data, FORMAT, 1, Header | Operation | Watch)
-    return _assembled(enumerate(items, 1), "item")
+    return _assembled(enumerate(items, 1), "item", validate)
 
 
-def decode_lines(data: bytes) -> History:
-    """Read a history in JSON lines. Raises ``ValueError`` naming the line that is wrong."""
-    return _assembled(_lines(data), "line")
+def decode_lines(data: bytes, validate: Validator | None = None) -> History:
+    """Read a history in JSON lines. Raises ``ValueError`` with the number of a line that is not valid."""
+    return _assembled(_lines(data), "line", validate)
 
 
 def _lines(data: bytes) -> Iterator[tuple[int, Header | Operation | Watch]]:
@@ -272,70 +293,39 @@ def _lines(data: bytes) -> Iterator[tuple[int, Header | Operation | Watch]]:
         if line.strip():
             try:
                 yield number, _decoder.decode(line)
-            except msgspec.MsgspecError as error:
+            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
                 raise ValueError(f"line {number}: {error}") from error
 
 
-def _assembled(items: Iterable[tuple[int, Header | Operation | Watch]], unit: str) -> History:
-    """``unit``: what the numbers count, for messages."""
+def _assembled(
+    items: Iterable[tuple[int, Header | Operation | Watch]], unit: str, validate: Validator | None
+) -> History:
+    """Build a history from numbered items; ``unit`` is what the numbers count in error messages."""
     operations: list[Operation] = []
     watches: list[Watch] = []
     header = Header()
-    for number, item in items:
-        if isinstance(item, Operation):
-            _require_times(item, f"{unit} {number}")
-            operations.append(item)
-        elif isinstance(item, Watch):
-            watches.append(item)
-        else:
-            header = item
+    for position, (number, item) in enumerate(items):
+        try:
+            if isinstance(item, Operation):
+                _require_times(item)
+                if validate is not None:
+                    validate(header, item)
+                operations.append(item)
+            elif isinstance(item, Watch):
+                watches.append(item)
+            elif position:
+                raise ValueError("a header must come first; check each history separately")
+            elif item.format != header.format:
+                raise ValueError(f"unknown format {item.format}: this program reads {header.format}")
+            else:
+                header = item
+        except ValueError as error:
+            raise ValueError(f"{unit} {number}: {error}") from None
     return History(tuple(operations), tuple(watches), header)
 
 
-def _require_times(operation: Operation, place: str) -> None:
+def _require_times(operation: Operation) -> None:
     if (operation.returned is None) != (operation.outcome == "info"):
-        raise ValueError(f"{place}: need a return time exactly when the outcome is known")
+        raise ValueError("need a return time exactly when the outcome is known")
     if operation.returned is not None and operation.returned <= operation.invoke:
-        raise ValueError(
-            f"{place}: need invoke < returned, got {operation.invoke} and {operation.returned}"
-        )
-
-
-def from_pairs(events: Iterable[tuple[str, int, Operation]]) -> Iterator[Operation]:
-    """Pair invocations with completions; the position in the sequence becomes the time.
-
-    Args:
-        events: (kind, process, what is known so far), kind being invoke, ok, fail or info.
-
-    Yields the operations in the order of completion, those without one last. A process has at most one
-    operation open, except after an info, whose operation stays open for ever.
-
-    Raises:
-        ValueError: a completion without an invocation, or two invocations of one process.
-    """
-    pending: dict[int, tuple[int, Operation]] = {}
-    for time, (kind, process, seen) in enumerate(events):
-        if kind == "invoke":
-            if process in pending:
-                raise ValueError(f"event {time}: process {process} invokes {seen.f} while another is open")
-            pending[process] = (time, seen)
-            continue
-        try:
-            invoked, asked = pending.pop(process)
-        except KeyError:
-            raise ValueError(f"event {time}: process {process} completes nothing") from None
-        if asked.f != seen.f:
-            raise ValueError(f"event {time}: process {process} invoked {asked.f} and completed {seen.f}")
-        if kind == "info":
-            yield msgspec.structs.replace(asked, invoke=invoked, error=seen.error)
-        else:
-            yield msgspec.structs.replace(
-                asked,
-                invoke=invoked,
-                returned=time,
-                outcome="ok" if kind == "ok" else "fail",
-                result=seen.result,
-                error=seen.error,
-            )
-    for invoked, asked in pending.values():
-        yield msgspec.structs.replace(asked, invoke=invoked)
+        raise ValueError(f"need invoke < returned, got {operation.invoke} and {operation.returned}")

@@ -51,7 +51,8 @@ def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[
         ValueError: it is something else, of another version, cut off, or an item is wrong; the message says
             which one, counted from 1.
     """
-    decoder = cbor2.CBORDecoder(io.BytesIO(data))
+    stream = io.BytesIO(data)
+    decoder = cbor2.CBORDecoder(stream)
     about = _next(decoder, 0)
     if not isinstance(about, dict) or about.get("format") != format_:
         raise ValueError(f"need a sequence of format {format_}")
@@ -63,6 +64,8 @@ def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[
         if isinstance(item, dict) and item.keys() == {"end"}:
             if item["end"] != len(items):
                 raise ValueError(f"{item['end']} items were written, {len(items)} are here")
+            if stream.tell() != len(data):
+                raise ValueError(f"item {len(items) + 1} ends the sequence, but more data follows")
             return about, items
         try:
             items.append(msgspec.convert(item, type_, builtin_types=(bytes,)))

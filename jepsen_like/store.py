@@ -30,10 +30,9 @@ from tercet.sim.host import LogLine
 
 from .checkers.verdict import Verdict
 from .experiment import Outcome, Plan, Record
-from .history import History, encode
+from .history import History, decode, encode
 from .mistaken import meant
 from .picture import draw
-from .readers import read_history
 
 __all__ = [
     "Kept", "Told", "files_of", "load_outcomes", "load_plan", "load_run", "save_run", "story",
@@ -163,7 +162,7 @@ def load_run(folder: Path) -> Kept:
         return Kept(
             msgspec.json.decode((folder / "outcome.json").read_bytes(), type=Outcome),
             msgspec.json.decode((folder / "verdict.json").read_bytes(), type=Verdict),
-            read_history((folder / "history.cbor").read_bytes()),
+            decode((folder / "history.cbor").read_bytes()),
             msgspec.json.Decoder(Band).decode_lines((folder / "bands.json").read_bytes()),
             trace.read_bytes() if trace.exists() else b"",
             msgspec.json.Decoder(Told).decode_lines(logs.read_bytes()) if logs.exists() else [],

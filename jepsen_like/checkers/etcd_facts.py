@@ -14,13 +14,17 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..history import Answer, History, Kv, Operation, Request, Txn, Watch
+from ..history import Answer, History, Kv, Operation, Request, Txn, View, Watch
 from .etcd_ranges import Version, in_range
 
-__all__ = ["ELSEWHERE", "Contradiction", "Fact", "Facts", "collect", "is_write", "revision_of", "steps_done"]
+__all__ = [
+    "ELSEWHERE", "Contradiction", "Fact", "Facts", "collect", "is_write", "revision_of", "steps_done",
+    "validate_etcd",
+]  # fmt: skip
 
 
 _KINDS = frozenset({"put", "get", "delete", "txn", "revoke"})
+_TARGETS = ("value", "version", "create", "mod")
 #: Not about what keys are; other checkers judge them.
 ELSEWHERE = frozenset({"grant", "keepalive", "compact", "hash"})
 
@@ -84,6 +88,41 @@ class Facts:
     def gaps_between(self, low: int, high: int) -> int:
         """How many unclaimed revisions there are in low..high."""
         return bisect_left(self.gaps, high + 1) - bisect_left(self.gaps, low)
+
+
+def validate_etcd(operation: Operation) -> None:
+    """Raise ``ValueError`` for an operation that the etcd checkers would skip or misread."""
+    if operation.f in ELSEWHERE:
+        return
+    if operation.f not in _KINDS:
+        raise ValueError(f"an etcd store has no operation {operation.f!r}")
+    if operation.f == "revoke":
+        return
+    if operation.outcome == "ok":
+        revision_of(operation)
+    if operation.f == "put" and not isinstance(operation.value, str | None):
+        raise ValueError(f"a put needs a string, got {operation.value!r}")
+    _validate_request(operation, operation.value if isinstance(operation.value, Txn) else None)
+
+
+def _validate_request(request: Operation | Request, txn: Txn | None) -> None:
+    view = request.view or View()
+    words: list[tuple[str, str, tuple[str, ...]]] = [
+        ("operation", request.f, ("put", "get", "delete") if txn is None else ("txn",)),
+        ("keep", request.keep, ("", "value", "lease", "both")),
+        ("sort order", view.order, ("", "ascend", "descend")),
+        ("sort target", view.target, ("", "key", *_TARGETS)),
+    ]
+    for comparison in txn.compare if txn else ():
+        words.append(("comparison target", comparison.target, (*_TARGETS, "lease")))
+        words.append(("relation", comparison.relation, ("=", "!=", "<", ">")))
+        if isinstance(comparison.operand, str) != (comparison.target == "value"):
+            raise ValueError(f"cannot compare {comparison.target} with {comparison.operand!r}")
+    for what, word, known in words:
+        if word not in known:
+            raise ValueError(f"unexpected {what} {word!r}: need one of {known}")
+    for step in (*txn.then, *txn.otherwise) if txn else ():
+        _validate_request(step, step.txn)
 
 
 def revision_of(operation: Operation) -> int:

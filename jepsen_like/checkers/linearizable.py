@@ -32,9 +32,14 @@ def check_linearizable(
         operations: the whole history, in any order.
         limits: for all partitions together; the core has a tenth of the steps for itself.
         core: look for the smallest failing core when the verdict is invalid.
+
+    Raises:
+        ValueError: the model does not understand an operation.
     """
     limits = limits or Limits()
     everything = list(operations)
+    for operation in everything:
+        model.validate(operation)
     meter = Meter(limits)
     unknown: Verdict | None = None
     for key, part in sorted(partitions(everything).items()):

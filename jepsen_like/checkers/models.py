@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, Protocol, TypeAlias
 
-from ..history import Operation, Value
+from ..history import Answer, Operation, Result, Scalar, Term, Txn, Value
 
 __all__ = ["IMPOSSIBLE", "MODELS", "CasRegister", "Impossible", "KeyValue", "Model", "Register", "State"]
 
@@ -37,11 +37,14 @@ class Model(Protocol):
     @property
     def operations(self) -> tuple[str, ...]: ...
 
+    def validate(self, operation: Operation) -> None:
+        """Raise ``ValueError`` unless the model understands the operation, with its value and result."""
+
     def initial(self) -> State:
         """The state of a partition before its first operation."""
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
-        """The state after the operation, or IMPOSSIBLE when its answer cannot be right in ``state``."""
+        """Return the state after a validated operation, or IMPOSSIBLE if its result contradicts ``state``."""
 
     def observes(self, operation: Operation) -> bool:
         """Whether the operation never changes the state, whatever it is: leaving it out weakens a history."""
@@ -51,21 +54,46 @@ class Model(Protocol):
         tell whether it happened."""
 
 
+def _require_plain(model: Model, operation: Operation) -> None:
+    """Reject an operation that the model lacks, or that has etcd options which the model would ignore."""
+    if operation.f not in model.operations:
+        raise ValueError(f"the {model.name} model has no operation {operation.f!r}")
+    for option in ("range_end", "serializable", "at", "prev_kv", "lease", "keep", "view"):
+        if getattr(operation, option):
+            raise ValueError(f"the {model.name} model does not support {option}")
+    if isinstance(operation.value, Txn) or isinstance(operation.result, Answer):
+        raise ValueError(f"the {model.name} model does not support etcd transactions and responses")
+    if operation.f in ("read", "get"):
+        if operation.value is not None:
+            raise ValueError(f"a {operation.f} has a result but no value, got the value {operation.value!r}")
+    elif operation.outcome == "ok" and operation.f != "cas" and operation.result is False:
+        raise ValueError(f"a {operation.f} with the outcome ok cannot have the result false")
+
+
+def _state(value: Value | Result) -> State:
+    """Return a register's value as a state. In Python ``True == 1``; in a history they differ."""
+    return Term(str(value).lower()) if isinstance(value, bool) else value
+
+
 class Register:
-    """One value: read and write. A register that nobody wrote holds None."""
+    """One value: read and write. It holds ``initial`` before the first write."""
 
     name = "register"
     operations: tuple[str, ...] = ("read", "write")
 
+    def __init__(self, initial: Scalar = None) -> None:
+        self._initial = initial
+
+    def validate(self, operation: Operation) -> None:
+        _require_plain(self, operation)
+
     def initial(self) -> State:
-        return None
+        return self._initial
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
         if operation.f == "write":
-            return operation.value
-        if operation.f == "read":
-            return state if operation.outcome == "info" or operation.result == state else IMPOSSIBLE
-        raise ValueError(f"a {self.name} has no operation {operation.f!r}")
+            return _state(operation.value)
+        return state if operation.outcome == "info" or _state(operation.result) == state else IMPOSSIBLE
 
     def observes(self, operation: Operation) -> bool:
         return operation.f == "read"
@@ -74,7 +102,7 @@ class Register:
         return operation.f == "write" and not any(self._looks_for(other, operation.value) for other in others)
 
     def _looks_for(self, other: Operation, value: Value) -> bool:
-        return other.f == "read" and other.result == value
+        return other.f == "read" and _state(other.result) == _state(value)
 
 
 class CasRegister(Register):
@@ -82,6 +110,13 @@ class CasRegister(Register):
 
     name = "cas-register"
     operations = ("read", "write", "cas")
+
+    def validate(self, operation: Operation) -> None:
+        super().validate(operation)
+        if operation.f == "cas":
+            _pair(operation)
+            if not isinstance(operation.result, bool | None):
+                raise ValueError(f"the result of a cas is true or false, got {operation.result!r}")
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
         if operation.f != "cas":
@@ -100,10 +135,10 @@ class CasRegister(Register):
         if other.f != "cas":
             return super()._looks_for(other, value)
         # A refused cas would notice the value beneath the write that is left out.
-        return other.result is False or _pair(other)[0] == value
+        return other.result is False or _pair(other)[0] == _state(value)
 
 
-def _pair(operation: Operation) -> tuple[int | str | None, int | str | None]:
+def _pair(operation: Operation) -> tuple[Scalar, Scalar]:
     value = operation.value
     if not isinstance(value, tuple) or len(value) != 2:
         raise ValueError(f"a cas needs the pair [expected, new], got {value!r}")
@@ -116,19 +151,20 @@ class KeyValue:
     name = "kv"
     operations = ("put", "append", "get")
 
+    def validate(self, operation: Operation) -> None:
+        _require_plain(self, operation)
+        if operation.f != "get" and not isinstance(operation.value, str):
+            raise ValueError(f"a {operation.f} needs a string, got {operation.value!r}")
+        if operation.f == "get" and not isinstance(operation.result, str | None):
+            raise ValueError(f"a get returns a string, got {operation.result!r}")
+
     def initial(self) -> State:
         return ""
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
         if operation.f == "get":
             return state if operation.outcome == "info" or (operation.result or "") == state else IMPOSSIBLE
-        if not isinstance(operation.value, str):
-            raise ValueError(f"a {operation.f} needs a string, got {operation.value!r}")
-        if operation.f == "put":
-            return operation.value
-        if operation.f == "append":
-            return str(state) + operation.value
-        raise ValueError(f"a {self.name} store has no operation {operation.f!r}")
+        return operation.value if operation.f == "put" else f"{state}{operation.value}"
 
     def observes(self, operation: Operation) -> bool:
         return operation.f == "get"

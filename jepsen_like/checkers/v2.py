@@ -19,7 +19,7 @@ import msgspec
 from ..history import Answer, History, Kv, Operation, Watch
 from .verdict import Verdict
 
-__all__ = ["check_v2"]
+__all__ = ["check_v2", "validate_v2"]
 
 _SECOND = 1_000_000_000
 _Broken: TypeAlias = tuple[str, tuple[Operation, ...]]
@@ -31,6 +31,16 @@ class _Change(msgspec.Struct, frozen=True):
     index: int
     value: str | None  # None: the key was gone after it
     source: Operation
+
+
+def validate_v2(operation: Operation) -> None:
+    """Raise ``ValueError`` for an operation that ``check_v2`` would skip or misread."""
+    if operation.f not in ("get", "put", "cas", "delete", "refresh"):
+        raise ValueError(f"the v2 model has no operation {operation.f!r}")
+    result = operation.result
+    is_response = isinstance(result, Answer) and (result.kvs or operation.f == "get")
+    if operation.outcome == "ok" and not is_response:
+        raise ValueError(f"a completed {operation.f} needs a v2 response, got {result!r}")
 
 
 def check_v2(history: History, *, bound_seconds: float = 4.0) -> Verdict:

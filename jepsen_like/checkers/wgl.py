@@ -75,7 +75,8 @@ class _Table:
                 operation.value,
                 unknown,
                 None if unknown else operation.result,
-                operation.result is False,
+                type(operation.value),
+                type(operation.result),
             )
             number = numbers.setdefault(sort, len(numbers))
             if number == len(self._kinds):
@@ -100,7 +101,7 @@ def search(operations: Sequence[Operation], model: Model, meter: Meter | None = 
     """Search one partition for an order that explains every answer.
 
     Args:
-        operations: one partition; failed operations must have been left out.
+        operations: one partition, accepted by ``model.validate``, without failed operations.
         meter: what may be spent; shared between partitions by the caller. None: the default limits.
     """
     spent = meter or Meter(Limits())

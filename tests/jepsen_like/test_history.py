@@ -67,8 +67,8 @@ def test_a_jepsen_log_reads_as_a_cas_register() -> None:
     assert history.header.model == "cas-register"
     write, cas, read = history.operations
     assert (write.value, write.outcome, write.invoke, write.returned) == (3, "ok", 0, 2)
-    assert (cas.value, cas.outcome, cas.result) == ((3, 4), "ok", False)
-    assert (read.outcome, read.returned, read.error) == ("info", None, "timed-out")
+    assert (cas.value, cas.outcome, cas.result) == ((3, 4), "fail", None)
+    assert (read.outcome, read.returned) == ("info", None)
 
 
 def test_edn_maps_read_as_a_key_value_store() -> None:
@@ -89,7 +89,7 @@ def test_edn_maps_read_as_a_key_value_store() -> None:
         b"hello",
         b"INFO  jepsen.util - 0\t:ok\t:read\tnil",
         b"INFO  jepsen.util - 0\t:invoke\t:read\tnil\nINFO  jepsen.util - 0\t:invoke\t:read\tnil",
-        b"INFO  jepsen.util - 0\t:invoke\t:write\tten",
+        b"INFO  jepsen.util - 0\t:invoke\t:write\t1x",
         b"{:process 0, :type :wrong, :f :get}",
         b"{:process 0}",
     ],

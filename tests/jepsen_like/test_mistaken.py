@@ -11,9 +11,10 @@ from click.testing import CliRunner
 from tercet.core.trace import Header, Trace, write_trace
 from tercet.jepsen_like.campaign_commands import campaign
 from tercet.jepsen_like.commands import check
-from tercet.jepsen_like.history import History, encode
+from tercet.jepsen_like.history import encode
 from tercet.jepsen_like.mistaken import meant
 from tercet.jepsen_like.sim_commands import run
+from tercet.jepsen_like.synthetic import etcd_history
 from tercet.reports.commands import trace
 from tercet.reports.trace_cbor import pack_trace
 
@@ -24,7 +25,7 @@ def folder(tmp_path: Path) -> Path:
     recorded = Trace(Header(), (), truncated=False)
     (tmp_path / "run.trace").write_bytes(write_trace(recorded))
     (tmp_path / "trace.cbor").write_bytes(pack_trace(recorded))
-    (tmp_path / "history.cbor").write_bytes(encode(History(())))
+    (tmp_path / "history.cbor").write_bytes(encode(etcd_history(5, seed=1)))
     (tmp_path / "seed-1").mkdir()
     (tmp_path / "seed-1" / "outcome.json").touch()
     (tmp_path / "campaign.jsonl").touch()

@@ -185,4 +185,4 @@ def test_a_core_tells_the_story_and_nothing_else() -> None:
 @pytest.mark.parametrize("name", sorted(MODELS))
 def test_an_unknown_operation_is_refused(name: str) -> None:
     with pytest.raises(ValueError):
-        search([Operation(1, "dance", 1, 2, "ok")], MODELS[name])
+        check_linearizable([Operation(1, "dance", 1, 2, "ok")], MODELS[name])

@@ -1,0 +1,278 @@
+"""``tercet check`` reports valid or invalid only for input that it understood completely."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import pytest
+from click.testing import CliRunner
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tercet.jepsen_like import commands
+from tercet.jepsen_like.history import encode
+from tercet.jepsen_like.synthetic import etcd_history
+
+Check: TypeAlias = Callable[..., tuple[str, str]]
+
+#: How one event is written: process, type, f and value.
+LAYOUTS = {
+    "old console": "INFO  jepsen.util - {}\t:{}\t:{}\t{}\n",
+    "console": "INFO [2024-01-05 10:00:00,000] jepsen worker 0 - jepsen.util {}\t:{}\t:{}\t{}\n",
+    "new console": "INFO [2026-01-05 10:00:00,000] jepsen worker 0 - jepsen.print {}\t:{}\t:{}\t{}\r\n",
+    "jepsen.log": "2024-01-05 10:00:00,000{{GMT}}\tINFO\t[jepsen worker 0] jepsen.util: {}\t:{}\t:{}\t{}\n",
+    "history.txt": "{}\t:{}\t:{}\t{}\n",
+    "maps": "{{:process {}, :type :{}, :f :{}, :value {}}}\n",
+    "records": "#jepsen.history.Op{{:time 5, :process {}, :type :{}, :f :{}, :value {}}}\r\n",
+}
+EVERY_LAYOUT = pytest.mark.parametrize("layout", LAYOUTS)
+
+
+def written(events: Sequence[str], layout: str = "maps") -> str:
+    """Render events such as ``0 ok write 1``."""
+    return "".join(LAYOUTS[layout].format(*event.split(" ", 3)) for event in events)
+
+
+def done(f: str, value: object, *, process: int = 0, invoked: object = None, end: str = "ok") -> list[str]:
+    """Return the invocation and the completion of one operation."""
+    invoked = invoked or ("nil" if f in ("read", "get") else value)
+    return [f"{process} invoke {f} {invoked}", f"{process} {end} {f} {value}"]
+
+
+STALE = [*done("write", 1), *done("write", 2), *done("read", 1, process=1)]
+
+
+def lines(*operations: dict[str, Any], model: str = "cas-register") -> str:
+    """Render sequential, successful operations as JSON lines."""
+    rows = [
+        {"type": "op", "process": 0, "invoke": 2 * n, "returned": 2 * n + 1, "outcome": "ok", **operation}
+        for n, operation in enumerate(operations)
+    ]
+    return "".join(json.dumps(row) + "\n" for row in ({"type": "history", "model": model}, *rows))
+
+
+@pytest.fixture(scope="module")
+def check(tmp_path_factory: pytest.TempPathFactory) -> Check:
+    """Run the command on a file with this content; return the verdict and the reason."""
+    file = tmp_path_factory.mktemp("check") / "history"
+
+    def run(content: str | bytes, *options: str) -> tuple[str, str]:
+        file.write_bytes(content.encode() if isinstance(content, str) else content)
+        result = CliRunner().invoke(commands.check, ["--json", *options, str(file)], catch_exceptions=False)
+        verdict = json.loads(result.stdout)["verdict"]
+        assert result.exit_code == ["valid", "invalid", "unknown"].index(verdict["verdict"])
+        return verdict["verdict"], verdict.get("reason", "")
+
+    return run
+
+
+@EVERY_LAYOUT
+@pytest.mark.parametrize(("events", "expected"), [
+    (STALE, "invalid"),
+    ([*done("write", 1), ":nemesis info start nil", *done("read", 1)], "valid"),
+    ([*done("write", 1), *done("read", "nil")], "invalid"),
+    ([*done("write", 1), *done("cas", "[1 2]", end="fail"), *done("read", 1)], "valid"),
+    ([*done("write", 1), *done("cas", "[1 2]", end="fail"), *done("read", 2)], "invalid"),
+    ([*done("write", 1, end="info"), *done("read", 1, process=1)], "valid"),
+    (["0 invoke write 1", *done("read", 1, process=1)], "valid"),
+    ([*done("write", "[7 1]"), *done("write", "[8 2]"), *done("read", "[7 1]", invoked="[7 nil]")], "valid"),
+    ([*done("write", "[7 1]"), *done("read", "[7 99]", invoked="[7 nil]")], "invalid"),
+    ([*done("write", "[7 1]"), *done("read", '["7" 1]', invoked='["7" nil]')], "invalid"),
+    ([*done("write", "[7 1]"), *done("write", "[8 2]"), *done("cas", "[7 [1 3]]")], "valid"),
+    ([*done("write", "[7 1]"), *done("write", "[8 2]"), *done("read", "[7 1]")], "invalid"),
+    ([*done("write", "{:a #{1 2}, :b [3]}"), *done("read", "{:b (3) :a #{2 1}}")], "valid"),
+])  # fmt: skip
+def test_jepsen_history_gets_its_verdict(check: Check, layout: str, events: list[str], expected: str) -> None:
+    assert check(written(events, layout))[0] == expected
+
+
+@pytest.mark.parametrize("brackets", ["[]", "()"])
+def test_edn_history_may_be_one_collection_with_comments(check: Check, brackets: str) -> None:
+    nemesis = '{:process :nemesis :type :info :f :kill\n :value #object[java.lang.Object 0x1f "x"]}\n'
+    text = f"; a comment\n{brackets[0]}{nemesis}{written(STALE)}{brackets[1]}"
+    assert check(text)[0] == "invalid"
+    assert check(text[:-1]) == (
+        "unknown",
+        f"line 2: {brackets[0]!r} is never closed; the input may be truncated",
+    )
+
+
+VALUES = [
+    "nil",
+    "0",
+    "1",
+    "1.0",
+    "1M",
+    '"1"',
+    "\\1",
+    "true",
+    "false",
+    '"true"',
+    ":a",
+    '":a"',
+    "a",
+    "[1]",
+    '"[1]"',
+]
+
+
+def test_distinct_edn_values_are_not_conflated(check: Check) -> None:
+    for first in VALUES:
+        for second in VALUES:
+            verdict, _ = check(written([*done("write", first), *done("read", second)]))
+            assert verdict == ("valid" if first == second else "invalid"), (first, second)
+
+
+def test_json_true_and_1_are_not_conflated(check: Check) -> None:
+    write_1, write_true = {"f": "write", "value": 1}, {"f": "write", "value": True}
+    read_1, read_true = {"f": "read", "result": 1}, {"f": "read", "result": True}
+    assert check(lines(write_1, read_true))[0] == "invalid"
+    assert check(lines(write_1, read_1, read_true))[0] == "invalid"
+    assert check(lines(write_1, write_true, {"f": "cas", "value": [1, 2]}))[0] == "invalid"
+    assert check(lines(write_1, read_1, write_true, read_true))[0] == "valid"
+
+
+@EVERY_LAYOUT
+@pytest.mark.parametrize(("events", "line"), [
+    (done("add", 1, end="fail"), 3),
+    (done("write", 1, end="okay"), 4),
+    (["1 ok read 1"], 3),
+    (["1 info write 1"], 3),
+    (["1 invoke read nil", "1 invoke read nil"], 4),
+    (["1 invoke read nil", "1 ok write 1"], 4),
+    (done("write", 2, invoked=3), 4),
+    (done("cas", 1), 3),
+    (done("cas", "[01]"), 3),
+    (done("put", '"a"', end="fail"), 3),
+    (done("read", "[7 1]", invoked="[7 nil]"), 1),
+    (done("read", "[7 1]", invoked="[7 1]"), 3),
+    ([":nemesis invoke write 2"], 3),
+])  # fmt: skip
+def test_unsupported_event_is_unknown_with_its_line(
+    check: Check, layout: str, events: list[str], line: int
+) -> None:
+    verdict, reason = check(written([*done("write", 1), *events], layout))
+    assert verdict == "unknown" and reason.startswith(f"line {line}: ")
+
+
+LOG = written(done("write", 12), "console")
+ANSWER = {"type": "answer", "revision": 2}
+READ = "{:process 0 :type :invoke :f :read}\n{:process 0 :type :ok :f :read %s}\n"
+
+
+@pytest.mark.parametrize(("content", "options", "reason"), [
+    ("", "", "the file is empty"),
+    ("[]", "--format edn", "nothing to check"),
+    ("INFO  jepsen.core - Running test\n", "", "nothing to check"),
+    (written(done("write", 1, end="info")), "", "nothing to check"),
+    (lines(), "", "nothing to check"),
+    (READ % "", "", "line 2: :ok :read has no :value"),
+    (READ % ":value 1 :value nil", "", "line 2: a map has a duplicate key"),
+    (READ % ":value nil :key 1", "", "line 2: process 0 completes a different"),
+    (READ % ":value nil :index 1" * 2, "", "line 4: :index 1 follows 1"),
+    (READ % f":value {'[' * 200}", "", "line 2: more than 100 levels"),
+    (READ.encode() % b':value "\xff"', "", "line 2: invalid UTF-8"),
+    (LOG + "INFO jepsen.core Running test\n" + LOG, "", "line 3: a second test"),
+    (LOG + "INFO other.logger 1\t:invoke\t:read\tnil\n", "", "line 3: cannot read"),
+    (LOG + written(["1 invoke read nil"], "console") + "INFO [2024", "", "line 3: this invocation has no"),
+    (LOG + written(done("read", 12), "console")[:-2], "", "line 4: no newline follows the value 1"),
+    (written(done("cas", "[1 2]")), "--model register", "line 2: the register model has no operation"),
+    (written(STALE), "--model v2", "line 2: the v2 model does not fit"),
+    (written(done("get", 0)), "", "line 2: a get returns a string"),
+    (lines({"f": "read", "reslt": 1}), "", "line 2: Object contains unknown field `reslt`"),
+    (lines({"f": "read", "value": 1}), "", "line 2: a read has a result but no value"),
+    (lines({"f": "read", "serializable": True}), "", "line 2: the cas-register model does not support"),
+    (lines({"f": "cas", "value": [None, 1], "result": 0}), "", "line 2: the result of a cas"),
+    (lines({"f": "read"}) * 2, "", "line 3: a header must come first"),
+    (lines({"f": "get", "result": "a"}, model="v2"), "", "line 2: a completed get needs a v2 response"),
+    (lines({"f": "get", "result": ANSWER, "view": {"order": "up"}}, model="etcd"), "", "line 2: unexpected"),
+    (lines({"f": "put", "value": 1, "result": ANSWER}, model="etcd"), "", "line 2: a put needs a string"),
+    (encode(etcd_history(5, seed=1)), "--model kv", "item 2: the kv model"),
+    (encode(etcd_history(5, seed=1)) * 2, "", "item 7 ends the sequence, but more data follows"),
+], ids=lambda value: value if isinstance(value, str) and len(value) < 60 else "")  # fmt: skip
+def test_input_that_is_not_understood_is_unknown(
+    check: Check, content: str | bytes, options: str, reason: str
+) -> None:
+    found = check(content, *options.split())
+    assert found[0] == "unknown" and found[1].startswith(reason), found
+
+
+def test_log_messages_between_events_are_skipped(check: Check) -> None:
+    events = written(STALE, "console").splitlines(keepends=True)
+    noise = "WARN jepsen.core Process 4 crashed\n\tat a.b(c:1)\n {:type :ok, :f :read}\n"
+    noise += "INFO jepsen.util Waiting\n"
+    assert check(noise + noise.join(events) + noise)[0] == "invalid"
+
+
+def test_verdict_that_depends_on_the_initial_value_needs_the_option(check: Check) -> None:
+    text = written([*done("read", 0), *done("cas", "[0 1]")])
+    assert check(text) == ("unknown", "invalid if registers start at nil, valid if at 0: pass --initial")
+    assert check(text, "--initial", "0")[0] == "valid"
+    assert check(text, "--initial", "nil")[0] == "invalid"
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.sampled_from(list(LAYOUTS)), st.data())
+def test_damaged_line_never_makes_an_invalid_history_valid(
+    check: Check, layout: str, data: st.DataObject
+) -> None:
+    # The noise has no digits, nil or comment signs: those can turn a history into another well-formed one.
+    rows = written(
+        [*done("write", 1), *done("write", 2), *done("read", 1, process=1), *done("read", 2)], layout
+    )
+    damaged = rows.splitlines(keepends=True)
+    number = data.draw(st.integers(0, len(damaged) - 1))
+    start = data.draw(st.integers(0, len(damaged[number]) - 1))
+    end = data.draw(st.integers(start, len(damaged[number])))
+    noise = data.draw(st.text(' \t\n:,"[]{}#\\.-xé\0', max_size=4))
+    damaged[number] = damaged[number][:start] + noise + damaged[number][end:]
+    verdict, reason = check("".join(damaged))
+    if verdict == "valid":  # only if a whole completion is gone, which leaves a well-formed history
+        assert ":ok" not in damaged[number] and ":read" not in damaged[number]
+        assert reason.startswith("no completion for the invocation in line 5")
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.sampled_from(list(LAYOUTS)), st.data())
+def test_truncation_never_makes_a_valid_history_invalid(
+    check: Check, layout: str, data: st.DataObject
+) -> None:
+    text = written([*done("write", 123), *done("cas", "[123 45]"), *done("read", 45, process=1)], layout)
+    assert check(text[: data.draw(st.integers(0, len(text)))])[0] != "invalid"
+
+
+def exit_code(*paths: Path) -> int:
+    return CliRunner().invoke(commands.check, list(map(str, paths))).exit_code
+
+
+def test_directory_is_valid_only_if_every_file_was_checked(tmp_path: Path) -> None:
+    assert exit_code(tmp_path) == 2
+    (tmp_path / "README.md").write_text("notes")
+    assert exit_code(tmp_path) == 2
+    (tmp_path / "good.edn").write_text(written(done("write", 1)))
+    (tmp_path / "client").mkdir()
+    (tmp_path / "loop").symlink_to(tmp_path)
+    assert exit_code(tmp_path) == 0
+    assert exit_code(tmp_path / "good.edn", tmp_path / "client") == 2
+    (tmp_path / "client" / "operations.json").write_text('{\n  "ClientId": 1\n}\n')
+    assert exit_code(tmp_path) == 2
+    (tmp_path / "stale").write_text(written(STALE))
+    assert exit_code(tmp_path) == 1
+
+
+def test_directory_that_cannot_be_listed_is_unknown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "good.edn").write_text(written(done("write", 1)))
+    (tmp_path / "private").mkdir()
+    iterdir = Path.iterdir  # file modes do not stop root, so list a missing directory instead
+    monkeypatch.setattr(Path, "iterdir", lambda path: iterdir(path / "x" if path.name == "private" else path))
+    assert exit_code(tmp_path) == 2
+
+
+@pytest.mark.parametrize("part", ["check_history", "_print"])
+def test_crash_exits_with_2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str) -> None:
+    (tmp_path / "good.edn").write_text(written(done("write", 1)))
+    monkeypatch.setattr(commands, part, lambda *_, **__: 1 / 0)
+    assert exit_code(tmp_path) == 2
