@@ -36,6 +36,8 @@ _ADMINS_PLAIN: Final = frozenset({
 _USERS: Final = frozenset({
     "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseLeases",
     "/etcdserverpb.Lease/LeaseTimeToLive",
+    # Calls are validated before their permission is checked, and the errors name machines and methods.
+    "/tercetpb.Machines/Call", "/tercetpb.Machines/CallMany", "/tercetpb.Machines/List",
 })  # fmt: skip
 #: Anybody who says a name may ask for alarms; raising and ending one is for administrators.
 _ALARM: Final = "/etcdserverpb.Maintenance/Alarm"

@@ -100,10 +100,10 @@ _REQUESTS: dict[str, list[Message]] = {
     "v3electionpb.Election/Resign": [electionpb.ResignRequest(leader=_LEADER)],
 }  # fmt: skip
 
-#: Open to everybody, as in etcd 3.4: they show no key, value, user or role. Who may call a user's machine is
-#: tested where there is one, in tests/net/database/test_machines.py.
+#: Need a login; tested with a state machine in tests/net/database/test_machines.py.
+_MACHINES = {"tercetpb.Machines/Call", "tercetpb.Machines/CallMany", "tercetpb.Machines/List"}
+#: Open to everybody, as in etcd 3.4: they show no key, value, user or role.
 _OPEN = {
-    "tercetpb.Machines/Call", "tercetpb.Machines/CallMany", "tercetpb.Machines/List",
     "etcdserverpb.Cluster/MemberList", "etcdserverpb.Maintenance/Status",
     "etcdserverpb.Maintenance/Downgrade", "etcdserverpb.Auth/Authenticate",
 }  # fmt: skip
@@ -164,7 +164,7 @@ def test_every_method_is_guarded_or_known_to_be_open() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         offered = {path[1:] for path in (*desk.services.unary, *desk.services.stream)}
         ours = {path for path in offered if not path.startswith("grpc.")}
-        assert ours == set(_REQUESTS) | _OPEN | {f"etcdserverpb.{name}" for name in _FOR_USERS}
+        assert ours == set(_REQUESTS) | _OPEN | _MACHINES | {f"etcdserverpb.{name}" for name in _FOR_USERS}
         assert {path[1:] for path in ROUTES.values()} <= ours
 
     with_auth_desk(test)

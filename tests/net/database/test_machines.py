@@ -6,7 +6,7 @@ import pytest
 
 import tercet
 from tercet.core.custom.definition import definition_of
-from tercet.core.wire.proto import auth_pb2
+from tercet.core.wire.proto import auth_pb2, machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.client import Client
 from tercet.net.database.machines import _reader
@@ -85,6 +85,30 @@ def test_where_there_are_users_a_call_needs_a_right_for_its_name() -> None:
                 await reader.call(Counter.add, 1)
         async with setting.connect(user="root", password="r") as root:
             assert await root.call(Counter.add, 1) == 2
+
+    with_cluster(test, options=OPTIONS)
+
+
+def test_anonymous_client_learns_nothing_about_state_machines() -> None:
+    unknown_method = machines_pb2.CallManyRequest()
+    unknown_method.calls.add(machine="counter", method="ad", arguments=["[]"])
+    requests = [
+        ("List", machines_pb2.ListMachinesRequest()),
+        ("Call", machines_pb2.CallRequest(machine="count", method="add")),
+        ("Call", machines_pb2.CallRequest(machine="counter", method="ad")),
+        ("Call", machines_pb2.CallRequest(machine="counter", method="add", arguments="[]")),
+        ("CallMany", unknown_method),
+    ]
+
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            await db.call(Counter.add, 1)
+            await _make_users(db._client)
+            for method, request in requests:
+                with pytest.raises(tercet.Rejected, match=r"^etcdserver: user name is empty$"):
+                    await db._client.call(f"/tercetpb.Machines/{method}", request, bytes)
+        async with setting.connect(user="reader", password="r") as reader:
+            assert b"counter" in await reader._client.call("/tercetpb.Machines/List", requests[0][1], bytes)
 
     with_cluster(test, options=OPTIONS)
 
