@@ -120,6 +120,7 @@ class MemberConfig:
     enable_ui: bool = False  # the console at /ui
     enable_v2: bool = False  # the paths of API 2
     cors: tuple[str, ...] = ("*",)  # origins that browsers may come from
+    reject_cross_origin: bool = False  # 403 for other origins; Host is checked on all ports
     host_whitelist: tuple[str, ...] = ("*",)  # hosts that plain HTTP requests may name
     proxy: ProxyMode = field(default_factory=ProxyMode)
     discovery: str = ""  # URL in API 2 where the first members meet

@@ -100,8 +100,10 @@ class _Handler(BaseHTTPRequestHandler):
         self._send(msgspec.json.encode(reply), "application/json")
 
     def _strange(self) -> bool:
-        """Refuse whoever came under another name: a foreign page that lets its name point here."""
-        known = self.headers.get("Host", "") in (f"{host}:{self.server.server_port}" for host in _HOSTS)
+        """Send 403 and return True if the request has a foreign Host (DNS rebinding) or Origin."""
+        host = self.headers.get("Host", "")
+        known = host in (f"{name}:{self.server.server_port}" for name in _HOSTS)
+        known = known and self.headers.get("Origin") in (None, f"http://{host}")
         if not known:
             self.send_error(HTTPStatus.FORBIDDEN)
         return not known

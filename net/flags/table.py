@@ -213,6 +213,8 @@ _OTHER = (
     Flag("force-new-cluster", _B, "false", "Unsafe", _USED, "Make a one-member cluster of old data."),
     Flag("unsafe-no-fsync", _B, "false", "Unsafe", _USED, "Lose data at a power cut, and be faster."),
     Flag("config-file", _T, "", "Tercet", _USED, "Take everything from a YAML file; flags are ignored."),
+    Flag("reject-cross-origin", _B, "false", "Tercet", _USED,
+         "Reject requests from web pages whose origin is not named in --cors; check Host on all ports."),
     Flag("enable-ui", _B, "false", "Tercet", _USED, "Serve the console at /ui on the client port."),
     Flag("machine", _L, "", "Tercet", _USED, "Your own state machines, FILE.py:CLASS; may be repeated."),
     Flag("trace", _T, "", "Tercet", _USED, "Record every step of the core into this file."),

@@ -25,7 +25,7 @@ from ..startup.machine_files import find_machines
 from .control import NobodyThere, serve
 from .control import command as ask_launcher
 from .launcher import Launcher
-from .layout import HOST, Plan, lay_out, plan_of, read_members
+from .layout import HOST, Plan, browser_flags, lay_out, plan_of, read_members
 
 __all__ = ["cluster"]
 
@@ -144,6 +144,10 @@ def _check_machines(places: Sequence[str]) -> None:
               help="Distance of the next members' ports, which start two steps up.")  # fmt: skip
 @click.option("--machine", multiple=True, metavar="FILE.py:CLASS",
               help="A state machine of your own that the members have; may be repeated.")  # fmt: skip
+@click.option("--allow-origin", multiple=True, metavar="URL",
+              help="Let web pages of this origin read and write the cluster; may be repeated.")  # fmt: skip
+@click.option("--allow-host", multiple=True, metavar="NAME",
+              help="Accept this Host header in addition to localhost; may be repeated.")  # fmt: skip
 @click.pass_context
 def cluster(
     context: click.Context,
@@ -152,6 +156,8 @@ def cluster(
     port: int,
     port_step: int,
     machine: tuple[str, ...],
+    allow_origin: tuple[str, ...],
+    allow_host: tuple[str, ...],
 ) -> None:
     """Run three members on this machine: clients 2379, 22379, 32379; peers one port higher.
 
@@ -168,7 +174,8 @@ def cluster(
     data_dir.mkdir(parents=True, exist_ok=True)
     if machine:
         os.environ["ETCD_MACHINE"] = ",".join(machine)  # members take it as their flag
-    launcher = Launcher(plans, vacant, partial(_again, data_dir), click.echo)
+    flags = browser_flags([*plans, *vacant], allow_origin, allow_host)
+    launcher = Launcher(plans, vacant, partial(_again, data_dir), click.echo, flags)
     try:
         launcher.start_all()
         status = trio.run(_run, launcher, data_dir, click.echo)

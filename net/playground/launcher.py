@@ -47,11 +47,18 @@ class Launcher:
         vacant: places of members that were removed; ``replace`` fills them.
         again: makes a command line of ``kill NAME`` and the like, to be copied from a message.
         say: takes what the launcher's own terminal shows.
+        flags: additional flags for every member.
     """
 
     def __init__(
-        self, plans: Iterable[Plan], vacant: Iterable[Plan], again: Callable[[str], str], say: Tell
+        self,
+        plans: Iterable[Plan],
+        vacant: Iterable[Plan],
+        again: Callable[[str], str],
+        say: Tell,
+        flags: Iterable[str] = (),
     ) -> None:
+        self._flags = tuple(flags)
         self.members = {plan.name: MemberProcess(plan) for plan in plans}
         self._vacant = {plan.name: plan for plan in vacant}
         self._again = again
@@ -67,7 +74,7 @@ class Launcher:
         first = not any(member.plan.has_data for member in self.members.values())
         for member in self.members.values():
             if first or member.plan.has_data:
-                member.start(command_line(member.plan, urls))
+                member.start([*command_line(member.plan, urls), *self._flags])
             else:
                 self._say(self._lost(member))
 
@@ -202,7 +209,7 @@ class Launcher:
         if member.paused:
             member.signal(signal.SIGCONT)
         elif member.plan.has_data:
-            member.start(command_line(member.plan, self._urls()))
+            member.start([*command_line(member.plan, self._urls()), *self._flags])
         else:
             raise Refused(self._lost(member))
         while member.runs():
@@ -230,7 +237,7 @@ class Launcher:
         wanted = {"peerURLs": [plan.peer_url], "isLearner": True}
         added = await change("/v3/cluster/member/add", wanted)
         rows = {row.get("name") or name: row["peerURLs"][0] for row in added["members"]}
-        member.start(command_line(plan, rows, "existing"))
+        member.start([*command_line(plan, rows, "existing"), *self._flags])
         tell(f"{name} begins anew as {int(added['member']['ID']):x}, and learns what the others know")
         await change("/v3/cluster/member/promote", {"ID": added["member"]["ID"]})
         said = f"{name} was replaced by a new member, whose disk was empty."

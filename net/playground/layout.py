@@ -6,7 +6,7 @@ removed or added meanwhile, and a cluster that waits for one that is gone would 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -19,7 +19,7 @@ from ..address import read_url
 from ..real.world import RealDisk
 from ..world import Disk
 
-__all__ = ["HOST", "Plan", "command_line", "lay_out", "plan_of", "read_members"]
+__all__ = ["HOST", "Plan", "browser_flags", "command_line", "lay_out", "plan_of", "read_members"]
 
 HOST: Final = "127.0.0.1"
 TOKEN: Final = "tercet-cluster"
@@ -73,6 +73,18 @@ def command_line(plan: Plan, members: Mapping[str, str], state: str = "new") -> 
         "--initial-cluster", ",".join(f"{name}={url}" for name, url in members.items()),
         "--initial-cluster-token", TOKEN, "--initial-cluster-state", state,
         "--enable-ui", "--enable-v2",
+    ]  # fmt: skip
+
+
+def browser_flags(plans: Iterable[Plan], origins: Collection[str], hosts: Iterable[str]) -> list[str]:
+    """Return member flags that reject web pages, except the members' own and those of ``origins``.
+
+    ``hosts`` are accepted in a Host header in addition to the loopback names. "*" allows all in both.
+    """
+    own = [f"http://{host}:{plan.ports[0]}" for plan in plans for host in (HOST, "localhost")]
+    return [
+        *([] if "*" in origins else ["--reject-cross-origin"]), "--cors", ",".join([*own, *origins]),
+        "--host-whitelist", ",".join([HOST, "localhost", "::1", *hosts]),
     ]  # fmt: skip
 
 

@@ -1,8 +1,9 @@
-"""Who may talk HTTP to us from a browser: origins (CORS), and host names against DNS rebinding.
+"""Access control for browsers: origins (CORS) and host names (DNS rebinding).
 
-A page of a stranger may make a browser that can reach us send requests here, under a host name that the
-stranger made point to us. So ``--host-whitelist`` says which names plain requests may use; over TLS the
-certificate has settled that. ``*`` in either list allows all, as does an empty list.
+A foreign page can point its own host name at this member, so ``--host-whitelist`` lists the names that
+plaintext requests may use; with TLS the certificate settles that. As in etcd, ``--cors`` only decides which
+pages may read a response: a browser still sends a simple POST, and the member executes it. ``*`` or an empty
+list allows everything in both. ``--reject-cross-origin`` rejects such requests before they are executed.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-__all__ = ["allowed_host", "cors_headers", "host_name", "host_refusal"]
+__all__ = ["allowed_host", "allowed_origin", "cors_headers", "host_name", "host_refusal"]
 
 _METHODS: Final = [
     ("Access-Control-Allow-Headers", "accept, content-type, authorization"),
@@ -26,6 +27,15 @@ def cors_headers(origins: Sequence[str], origin: str) -> list[tuple[str, str]]:
     if origin and origin in origins:
         return [*_METHODS, ("Access-Control-Allow-Origin", origin)]
     return []
+
+
+def allowed_origin(origins: Sequence[str], origin: str, host: str) -> bool:
+    """Return whether a request with these Origin and Host headers passes ``--reject-cross-origin``.
+
+    It passes if it has no Origin (""), comes from a page of the same host and port, or is listed in
+    ``origins``. Unlike in ``cors_headers``, "*" matches nothing, because it is the default of ``--cors``.
+    """
+    return origin in ("", f"http://{host}", f"https://{host}") or (origin != "*" and origin in origins)
 
 
 def host_name(header: str) -> str:

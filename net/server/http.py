@@ -22,7 +22,7 @@ from tercet.core.rpc_errors import NOT_READY
 
 from ..config import MemberConfig
 from ..world import Connection, World
-from .admission import allowed_host, cors_headers, host_name, host_refusal
+from .admission import allowed_host, allowed_origin, cors_headers, host_name, host_refusal
 from .call import Methods
 from .faults import Http1Handler, sparing_the_member
 from .gateway import Gateway
@@ -243,11 +243,17 @@ class _Exchange:
             await self._call(gateway, request)
 
     def _admit(self, request: Request) -> None:
-        """Refuse a plain request to a client's page under a host name that nobody allowed."""
-        if self._pages.gateway is None or getattr(self._connection, "secure", False):
+        """Raise 403 for a foreign Origin, 421 for a plaintext request with a Host that is not listed.
+
+        The fast path never takes a request with an Origin header, so all of them arrive here.
+        """
+        config, host = self._pages.config, request.headers.get("host", "")
+        if config.reject_cross_origin:
+            if not allowed_origin(config.cors, self._origin, host):
+                raise plain_error(403, f"cross-origin request rejected: add {self._origin!r} to --cors")
+        elif self._pages.gateway is None:  # etcd checks the Host on client ports only
             return
-        host = request.headers.get("host", "")
-        if not allowed_host(self._pages.config.host_whitelist, host):
+        if not getattr(self._connection, "secure", False) and not allowed_host(config.host_whitelist, host):
             self._world.probe.log(
                 "warn", "rejecting HTTP request to prevent DNS rebinding attacks", host=host_name(host)
             )
@@ -317,7 +323,8 @@ class _Exchange:
 
     async def _converse(self, gateway: Gateway, request: Request) -> None:
         """A stream through a WebSocket; the connection ends with it."""
-        if self._origin and not cors_headers(self._pages.config.cors, self._origin):
+        config = self._pages.config  # with reject_cross_origin, _admit has checked the origin
+        if self._origin and not config.reject_cross_origin and not cors_headers(config.cors, self._origin):
             raise plain_error(403, "Forbidden")
         headers = accepting_headers(request.headers)
         await self._send(h11.InformationalResponse(status_code=101, headers=headers))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import os
 import re
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -60,6 +62,34 @@ def port() -> int:
     return int(wait_until("six free ports", found))
 
 
+def assert_foreign_pages_are_rejected(port: int) -> None:
+    def status(port: int, request: str, headers: dict[str, str]) -> int:
+        method, path = request.split()
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as connection:
+            connection.request(method, path, b'{"key": "eA=="}' if method == "POST" else None, headers)
+            return connection.getresponse().status
+
+    upgrade = {
+        "Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13",
+        "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==",
+    }  # fmt: skip
+    for target, request, headers, success in (
+        (port, "POST /v3/kv/deleterange", {}, 200),
+        (port + 20, "POST /v3/kv/range", {}, 200),
+        (port, "GET /v3/watch", upgrade, 101),
+        (port, "GET /v2/keys/", {}, 200),
+        (port, "GET /ui/cluster", {"X-Tercet-Console": "1"}, 200),
+        (port + 1, "GET /members", {}, 200),
+    ):
+        assert status(target, request, headers) == success
+        own = {"Origin": f"http://localhost:{port}", "Host": f"localhost:{target}"}
+        assert status(target, request, headers | own) == success
+        assert status(target, request, headers | {"Origin": "https://other.example"}) == 403
+        rebound = {"Host": f"other.example:{target}"}
+        assert status(target, request, headers | rebound) == 421
+        assert status(target, request, headers | rebound | {"Origin": f"http://{rebound['Host']}"}) == 421
+
+
 @pytest.mark.needs("etcdctl")
 def test_the_cluster_greets_serves_and_keeps_its_data(tmp_path: Path, port: int) -> None:
     launcher = Launcher(tmp_path, port)
@@ -71,6 +101,8 @@ def test_the_cluster_greets_serves_and_keeps_its_data(tmp_path: Path, port: int)
         assert subprocess.check_output(put.split(), env=shell, text=True) == "OK\n"
         assert subprocess.check_output(get.split(), env=shell, text=True) == "hello\nworld\n"
         assert subprocess.check_output(status.split(), env=shell, text=True).count("3.4.35") == 3
+
+        assert_foreign_pages_are_rejected(port)
 
         second = Launcher(tmp_path / "..", port)
         assert second.process.wait(PATIENCE) == 1

@@ -28,7 +28,7 @@ def put(member: Member, key: str | bytes, value: str | bytes) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    flags = ["--enable-ui", "--enable-v2", "--bcrypt-cost", "4"]
+    flags = ["--enable-ui", "--reject-cross-origin", "--enable-v2", "--bcrypt-cost", "4"]
     with Cluster(tmp_path_factory.mktemp("console"), 3, flags=flags) as running:
         put(running.members[0], "app/settings", '{"size": 1, "name": "x"}')
         put(running.members[0], "app/settings", '{"size": 2, "name": "x"}')

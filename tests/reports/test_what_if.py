@@ -120,7 +120,7 @@ def test_the_local_program_answers_its_own_page_only(served: Served) -> None:
     question = json.dumps({"play": "trace", "turns": [{"at": 50, "do": ["go 3"]}]}).encode()
     assert "view" in json.loads(post(served, question))
     assert "no question" in json.loads(post(served, b"{"))["problem"]
-    for headers in ({"Host": "elsewhere.example"}, {"Content-Type": "text/plain"}):
+    for headers in ({"Host": "elsewhere.example"}, {"Origin": "null"}, {"Content-Type": "text/plain"}):
         with pytest.raises(urllib.error.HTTPError):
             post(served, question, **headers)
 

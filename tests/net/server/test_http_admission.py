@@ -68,6 +68,21 @@ async def test_only_listed_origins_may_read_answers() -> None:
             assert ("access-control-allow-methods" in headers) is (allowed is not None)
 
 
+@pytest.mark.parametrize(("origin", "accepted"), [
+    ("", True), ("http://x", True), ("http://a.b:80", True),
+    ("http://c.d", False), ("http://x:81", False), ("http://x.c.d", False), ("null", False),
+])  # fmt: skip
+async def test_reject_cross_origin_executes_no_foreign_request(origin: str, accepted: bool) -> None:
+    config = MemberConfig(cors=("*", "http://a.b:80"), reject_cross_origin=True)
+    methods = Methods()
+    world = real_world("n1", log_level="fatal", environment={})
+    async with open_door(world, make_http1_handler(Node(), config, methods)) as connect:
+        client = await connect()
+        await client.send("POST", "/v3/kv/range", b"{}", *([f"Origin: {origin}"] if origin else []))
+        assert (await client.answer())[0] == (200 if accepted else 403)
+    assert bool(methods.seen) is accepted
+
+
 async def test_the_log_level_can_be_changed_while_running() -> None:
     async with serving(MemberConfig()) as connect:
         client = await connect()
