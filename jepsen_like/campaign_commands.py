@@ -39,6 +39,7 @@ from .real.processes import NeverStarted
 from .real.shrink import TRIES, shrink_for_real
 from .steering import Steering
 from .store import load_outcomes, load_plan, load_run, save_run, story, unused
+from .trust import NODES_MAX, require_trusted
 from .workloads.guests.roster import GUESTS, guests_named
 from .workloads.mix import PROFILES
 from .workloads.own import load_workload
@@ -47,6 +48,10 @@ from .zoo_commands import zoo
 __all__ = ["campaign"]
 
 _FOLDER = click.Path(path_type=Path)
+_TRUST = click.option(
+    "--trust", "trusted", multiple=True, metavar="VALUE",
+    help="Allow this command, Python file or endpoint of the plan; repeatable. Code runs as your user.",
+)  # fmt: skip
 _INTERRUPTED = 130  # as a shell says it
 _SHRINK_SECONDS = 240.0  # of real time, for one failure of real processes
 
@@ -162,8 +167,8 @@ def _nodes(text: str) -> list[int]:
         found = [int(part) for part in text.split(",")]
     except ValueError:
         found = []
-    if not found or not all(1 <= size <= 9 for size in found):
-        raise click.UsageError(f"--nodes: need sizes from 1 to 9 with commas, got {text!r}")
+    if not found or not all(1 <= size <= NODES_MAX for size in found):
+        raise click.UsageError(f"--nodes: need sizes from 1 to {NODES_MAX} with commas, got {text!r}")
     return found
 
 
@@ -323,13 +328,15 @@ def _drawn_seeds() -> range:
 @campaign.command("replay", short_help="Do a kept run again, compare the digest.")
 @click.argument("run_folder", type=_FOLDER, metavar="RUN")
 @click.option("--trace", type=OutputFile(), help="Write a trace of all members here.")
+@_TRUST
 @click.option("--json", "as_json", is_flag=True)
-def replay(run_folder: Path, trace: Path | None, as_json: bool) -> None:
-    """Do a kept run again (its folder, or a plan.json) and compare the digest with the first time.
+def replay(run_folder: Path, trace: Path | None, trusted: tuple[str, ...], as_json: bool) -> None:
+    """Replay a stored run (its directory or a plan.json) and compare the digest with the original.
 
-    Real processes get the same faults again, but never do quite the same.
+    Real processes get the same faults, but their runs are not deterministic. A plan that names a command,
+    a Python file or endpoints needs --trust for each of them.
     """
-    plan = _load(run_folder)
+    plan = _load(run_folder, trusted)
     if plan.is_real:
         if trace is not None:
             raise click.UsageError("--trace: only simulated members write one")
@@ -389,9 +396,13 @@ def _agreement(run_folder: Path, outcome: Outcome) -> str:
     return f"ANOTHER DIGEST than the first time, which was {before.digest}"
 
 
-def _load(folder: Path) -> Plan:
+def _load(folder: Path, trusted: tuple[str, ...]) -> Plan:
+    """Return a stored plan that may be run; raise ``click.UsageError`` otherwise."""
     try:
         plan = load_plan(folder)
+        require_trusted(plan, trusted)
+        if plan.endpoints:
+            require_observable(plan)
         _require_workload(plan.profile)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
@@ -402,14 +413,18 @@ def _load(folder: Path) -> Plan:
 @click.argument("run_folder", type=_FOLDER, metavar="RUN")
 @click.option("--runs", type=click.IntRange(min=1), default=200, show_default=True, help="Runs to spend.")
 @click.option("--folder", type=_FOLDER, help="Where the shrunk run is kept. [default: RUN/shrunk]")
+@_TRUST
 @click.option("--json", "as_json", is_flag=True)
-def shrink(run_folder: Path, runs: int, folder: Path | None, as_json: bool) -> None:
+def shrink(run_folder: Path, runs: int, folder: Path | None, trusted: tuple[str, ...], as_json: bool) -> None:
     """Make a failing run's schedule as short as can be, and keep the short run."""
-    plan, run_folder = _load(run_folder), _folder_of(run_folder)
+    plan, run_folder = _load(run_folder, trusted), _folder_of(run_folder)
     target = folder or run_folder / "shrunk"
     try:
+        if folder is None and target.is_symlink():
+            raise ValueError(f"{target} is a symbolic link: choose a directory with --folder")
         if plan.is_real:
-            found = load_run(run_folder).outcome
+            # outcome.json has its own copy of the plan, which was not checked
+            found = msgspec.structs.replace(load_run(run_folder).outcome, plan=plan)
             if not can_shrink(found):
                 raise ValueError(f"{run_folder} has no failure that fewer faults could show")
             sys.exit(EXIT_CODES[_shrink_processes(target, found, as_json)])

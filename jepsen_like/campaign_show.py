@@ -19,6 +19,7 @@ from .causes import causes_of
 from .experiment import Outcome
 from .known import known_fault
 from .meanings import meaning_of
+from .trust import trust_options
 
 __all__ = ["Bar", "cause_lines", "echo_json", "reach_lines", "show_failure", "summary_lines", "tell_valid"]
 
@@ -97,10 +98,10 @@ def show_failure(outcome: Outcome, folder: Path) -> None:
     click.echo(f"seed {outcome.seed}: {click.style(outcome.verdict, fg='red')} ({outcome.checker})")
     reason = outcome.reason.strip().splitlines()[-1] if outcome.reason else ""
     click.echo(f"  {reason if len(reason) <= _LONGEST else reason[:_LONGEST] + ' ...'}")
-    kept = str(folder / f"seed-{outcome.seed}")
-    click.echo(f"  replay: {command('tercet', 'campaign', 'replay', kept)}")
+    kept = [str(folder / f"seed-{outcome.seed}"), *trust_options(outcome.plan)]
+    click.echo(f"  replay: {command('tercet', 'campaign', 'replay', *kept)}")
     if can_shrink(outcome):
-        click.echo(f"  shrink: {command('tercet', 'campaign', 'shrink', kept)}")
+        click.echo(f"  shrink: {command('tercet', 'campaign', 'shrink', *kept)}")
 
 
 def summary_lines(summary: Summary) -> list[str]:

@@ -33,6 +33,7 @@ from .experiment import Outcome, Plan, Record
 from .history import History, decode, encode
 from .mistaken import meant
 from .picture import draw
+from .trust import trust_options
 
 __all__ = [
     "Kept", "Told", "files_of", "load_outcomes", "load_plan", "load_run", "save_run", "story",
@@ -55,9 +56,10 @@ def save_run(
 
 
 def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Write files into a folder, which need not exist."""
+    """Write files into a directory, which need not exist. A symbolic link is replaced, not followed."""
     folder.mkdir(parents=True, exist_ok=True)
     for name, data in files.items():
+        (folder / name).unlink(missing_ok=True)
         (folder / name).write_bytes(data)
 
 
@@ -89,7 +91,7 @@ def story(folder: Path, outcome: Outcome, record: Record) -> list[str]:
     """The run in words, the replaying command first."""
     plan = outcome.plan
     lines = [
-        f"tercet campaign replay {shlex.quote(str(folder))}",
+        shlex.join(["tercet", "campaign", "replay", str(folder), *trust_options(plan)]),
         "",
         f"verdict   {outcome.verdict}" + (f" ({outcome.checker})" if outcome.checker else ""),
         f"reason    {outcome.reason or 'none'}",

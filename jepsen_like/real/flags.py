@@ -15,7 +15,7 @@ from typing import Final
 
 from tercet.sim.seeds import stream
 
-__all__ = ["SMALL", "draw_flags", "entries_kept", "flags_of_fields", "words_of"]
+__all__ = ["FLAGS", "SMALL", "draw_flags", "entries_kept", "flags_of_fields", "words_of"]
 
 _OLD: Final = "experimental-"
 #: Flag -> the values to draw from. Those that etcd renamed have a row for each name; no run has both.
@@ -29,6 +29,8 @@ SMALL: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 })  # fmt: skip
 #: In every run: clients that all log in at once would keep a busy machine at hashing passwords.
 _ALWAYS: Final[Mapping[str, int]] = MappingProxyType({"bcrypt-cost": 4})
+#: Every flag that a plan may name.
+FLAGS: Final = (*SMALL, *_ALWAYS)
 _SNAPSHOT_COUNT, _CATCHUP_ENTRIES = 100_000, 5_000  # as usual
 _SHARE: Final = 0.5  # so many of them are not as usual
 _HELP_SECONDS: Final = 30.0

@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import platform
 import re
+import shlex
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
@@ -25,7 +26,8 @@ from tercet.core.trace import read_trace
 from tercet.jepsen_like.history import History, Operation
 from tercet.jepsen_like.known import known_fault
 from tercet.jepsen_like.meanings import meaning_of
-from tercet.jepsen_like.store import Kept, load_run
+from tercet.jepsen_like.store import Kept, load_run, write_files
+from tercet.jepsen_like.trust import trust_options
 from tercet.net.telemetry.latencies import Latencies
 from tercet.net.telemetry.latency_plot import latency_plot
 
@@ -48,9 +50,8 @@ def write_report(folder: Path) -> Path:
     Raises:
         ValueError: it is no kept run.
     """
-    target = folder / "report.html"
-    target.write_text(render_report(load_run(folder), str(folder)), encoding="utf-8")
-    return target
+    write_files(folder, {"report.html": render_report(load_run(folder), str(folder)).encode()})
+    return folder / "report.html"
 
 
 def render_report(run: Kept, name: str) -> str:
@@ -73,7 +74,8 @@ def render_report(run: Kept, name: str) -> str:
         "FACTS": "".join(f"<dt>{key}</dt><dd>{escape(value)}</dd>" for key, value in _facts(run).items()),
         "SIMULATED": "hidden" if outcome.plan.is_real else "",
         "REAL": "" if outcome.plan.is_real else "hidden",
-        "FOLDER": escape(name),
+        "FOLDER": escape(shlex.quote(name)),
+        "TRUST": escape("".join(f" {shlex.quote(word)}" for word in trust_options(outcome.plan))),
         "FILE": f" beside {escape(Path(outcome.plan.profile).name)}"
         if outcome.plan.profile.endswith(".py")
         else "",

@@ -137,7 +137,7 @@ def test_a_program_that_does_not_start_is_no_finding(command: str, tmp_path: Pat
         words = ["--against", "sleep", "--seeds", "1..1", "--nodes", "1", "--folder", str(tmp_path)]
     else:
         (tmp_path / "plan.json").write_bytes(msgspec.json.encode(Plan(seed=1, nodes=1, against="sleep")))
-        words = [str(tmp_path)]
+        words = [str(tmp_path), "--trust", "sleep"]
     shown = CliRunner().invoke(campaign, [command, *words])
     assert shown.exit_code == 2, shown.output
     assert "sleep does not serve as a member of 1, before any fault" in shown.output
@@ -159,9 +159,11 @@ def test_what_is_wrong_is_kept_and_reported(tmp_path: Path) -> None:
     kept = tmp_path / "seed-5"
     assert load_run(kept).trace == b""
     page = write_report(kept).read_text()
-    assert f"tercet campaign replay {kept}" in page
+    replay = ["replay", str(kept), "--trust", "etcd", "--trust", str(file)]
+    for text in (page, shown.output, (kept / "replay.txt").read_text()):
+        assert f"tercet campaign {' '.join(replay)}" in text
     assert " on real processes in " in shown.output and "virtual" not in shown.output
-    again = CliRunner().invoke(campaign, ["replay", str(kept)])
+    again = CliRunner().invoke(campaign, replay)
     assert again.exit_code == 1, again.output
     assert load_run(kept / "again" / "seed-5").outcome.plan == load_run(kept).outcome.plan
 
