@@ -12,23 +12,31 @@ __all__ = ["Tasks", "beside"]
 
 @asynccontextmanager
 async def beside(task: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
-    """Run ``task`` while the body runs; an error of either ends both, and goes on as it is, in no group."""
-    errors: list[BaseException] = []
+    """Run ``task`` in the background while the body runs.
+
+    An exception of the task cancels the body and is raised; an exception of the body takes precedence.
+    Neither is wrapped in an exception group.
+    """
+    errors: list[Exception] = []
+    body = trio.CancelScope()
 
     async def run() -> None:
         try:
             await task()
         except Exception as error:
             errors.append(error)
-            nursery.cancel_scope.cancel()
+            body.cancel()
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(run)
-        try:
+    manager = trio.open_nursery()
+    nursery = await manager.__aenter__()
+    nursery.start_soon(run)
+    try:
+        with body:
             yield
-        except (Exception, KeyboardInterrupt, SystemExit) as error:
-            errors.insert(0, error)
+    finally:
+        nursery.cancel_scope.shield = True  # an outer cancellation must not replace the body's exception
         nursery.cancel_scope.cancel()
+        await manager.__aexit__(None, None, None)
     if errors:
         raise errors[0]
 

@@ -21,6 +21,8 @@ __all__ = ["KeepAlive", "LeaseCalls", "trusted_until"]
 KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 #: The part of a lease's life that its holder counts on: clocks differ, and its last steps take time, too.
 TRUSTED_PART: Final = 0.9
+#: Longest pause between renewals, in seconds. Only a renewal reveals that a lease without keys was revoked.
+RENEWAL_SECONDS_MAX: Final = 2.0
 
 
 def trusted_until(asked_at: float, ttl: float) -> float:
@@ -115,10 +117,11 @@ class LeaseCalls(Caller):
 
 
 class KeepAlive:
-    """Renews a lease at every third of its life while the body of ``async with`` runs.
+    """Renew a lease while the body of ``async with`` runs: every third of its TTL, at least every 2 s.
 
-    ``lost`` is set when the lease may have ended, by this machine's clock or by what the server says. The
-    clock counts from when a renewal was asked for, so only a slower clock than the server's is late.
+    ``lost`` is set when the server reports the lease gone, or when it may have expired by this host's clock.
+    The clock is also checked at exit, in case the body blocked the event loop. The TTL counts from the moment
+    a renewal was sent, so the loss is detected late only if this clock runs slower than the server's.
 
     Args:
         client: Entered and logged in.
@@ -154,16 +157,27 @@ class KeepAlive:
 
     async def __aexit__(self, *error: Any) -> bool:
         assert self._nursery is not None
+        if self._client.world.clock.monotonic() >= self.alive_until:
+            self._lose()
         self._nursery.cancel_scope.cancel()
         # The body's own error goes on as it is, not in a group.
         await self._nurseries.__aexit__(None, None, None)
         return False
 
     async def _run(self) -> None:
-        clock = self._client.world.clock
-        await clock.sleep(self._ttl / 3)
+        await self._pause()
         while await self._renew():
-            await clock.sleep(self._ttl / 3)
+            await self._pause()
+        self._lose()
+
+    async def _pause(self) -> None:
+        clock = self._client.world.clock
+        left = max(0.0, self.alive_until - clock.monotonic())
+        await clock.sleep(min(self._ttl / 3, RENEWAL_SECONDS_MAX, left))
+
+    def _lose(self) -> None:
+        if self.lost.is_set():
+            return
         self.lost.set()
         if self._on_lost is not None:
             self._on_lost()

@@ -16,7 +16,11 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from ..client.client import Client
 from ..client.lease import KeepAlive, trusted_until
 from ..client.prefix import prefix_end
+from ..database.guard import OwnedKey, confirm_key, guard_key
+from ..database.lease import LeaseLost
+from ..tasks import beside
 from .calls import ask
+from .failures import ERROR, Failure
 from .watching import AnswerWatch
 
 __all__ = ["Contender", "Session", "first_key", "session"]
@@ -28,9 +32,10 @@ TXN: Final = "/etcdserverpb.KV/Txn"
 class Session:
     """A lease that is kept alive; its keys go with it."""
 
-    def __init__(self, client: Client, lease: int, alive: KeepAlive) -> None:
+    def __init__(self, client: Client, lease: int, ttl: int, alive: KeepAlive) -> None:
         self.client = client
         self.lease = lease
+        self.ttl = ttl
         self.lost = alive.lost
 
 
@@ -40,7 +45,7 @@ async def session(client: Client, ttl: int) -> AsyncIterator[Session]:
     asked_at = client.world.clock.monotonic()
     lease = await client.lease_grant(ttl)
     async with KeepAlive(client, lease.id, alive_until=trusted_until(asked_at, lease.ttl)) as alive:
-        yield Session(client, lease.id, alive)
+        yield Session(client, lease.id, lease.ttl, alive)
 
 
 async def first_key(client: Client, prefix: bytes) -> rpc.RangeResponse:
@@ -110,6 +115,27 @@ class Contender:
                 self.header = answer.header
                 return
             await _deleted(client, answer.kvs[0].key, answer.header.revision)
+
+    @asynccontextmanager
+    async def holding(self, message: str) -> AsyncIterator[None]:
+        """Run the body while the key and the session are alive; call it after ``wait``.
+
+        Raises:
+            Failure: With ``message``: either was lost. The body did not start, or was cancelled.
+        """
+        owner = self._session
+        owned = OwnedKey(self.key, self.revision, owner.lease, owner.ttl)
+
+        async def raise_on_expiry() -> None:
+            await owner.lost.wait()
+            raise owned.lost()
+
+        try:
+            await confirm_key(owner.client, owned)  # it may have been lost during the wait
+            async with beside(raise_on_expiry), guard_key(owner.client, owned):
+                yield
+        except LeaseLost as error:
+            raise Failure(ERROR, message) from error
 
     async def leave(self) -> None:
         """Delete the key if it is the one that was created; once."""

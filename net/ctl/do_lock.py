@@ -100,14 +100,15 @@ async def _lock(context: Context, settings: Settings, interruption: _Interruptio
                 "ETCD_LOCK_KEY": os.fsdecode(contender.key),
                 "ETCD_LOCK_REV": str(contender.header.revision),
             }
-            problem = await run_command(command, environment)
+            async with contender.holding("session expired"):
+                problem = await run_command(command, environment)
             await contender.leave()
             if problem:
                 raise Failure(ERROR, problem)
             return
         await _show_key(context, client, contender.key, "lock lost on init")
-        if await interruption.until(owner.lost.wait):
-            raise Failure(ERROR, "session expired")
+        async with contender.holding("session expired"):
+            await interruption.until(trio.sleep_forever)
         await contender.leave()
 
 
@@ -145,8 +146,8 @@ async def _campaign(context: Context, settings: Settings, interruption: _Interru
             await contender.leave()
             raise Failure(ERROR, "context canceled")
         await _show_key(context, client, contender.key, "election lost on init")
-        if await interruption.until(owner.lost.wait):
-            raise Failure(ERROR, "elect: session expired")
+        async with contender.holding("elect: session expired"):
+            await interruption.until(trio.sleep_forever)
         await contender.leave()
 
 

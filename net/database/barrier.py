@@ -13,8 +13,9 @@ from typing import Final
 
 from ..client.client import Client
 from ..client.values import Compare, Delete, KeyValue, Put
+from .guard import guard_key
 from .lease import LeaseLost, open_lease
-from .line import is_place, take_place
+from .line import is_place, owned_key, take_place
 from .text import below, decode, encode
 from .views import Views
 
@@ -33,7 +34,8 @@ async def open_barrier(client: Client, name: str | bytes, parties: int, ttl: int
         place = await take_place(client, encode(name) + b"/", lease)
         barrier = _Barrier(client, encode(name) + b"/", parties)
         revision = await barrier.begin(place.key)
-        yield revision
+        async with guard_key(client, owned_key(place)):
+            yield revision
         await client.txn((), [Delete(place.key)], repeatable=True)
         await barrier.end(revision)
 

@@ -226,8 +226,11 @@ class Database:
     def lease(self, ttl: int = 5) -> AbstractAsyncContextManager[Lease]:
         """A lease that is kept alive while the body runs, and given back at its end.
 
-        Keys that were put with it are deleted then, or ``ttl`` seconds after this program has died. When the
-        lease is lost, the body is cancelled at once, and ``LeaseLost`` is raised.
+        Its keys are deleted at exit, or ``ttl`` seconds after this program dies.
+
+        Raises:
+            LeaseLost: The lease was not renewed in time, or it was revoked, which the next renewal detects
+                within 2 s. The body was cancelled; if it blocked instead, the error is raised at exit.
         """
         return open_lease(self._client, ttl)
 
@@ -242,7 +245,9 @@ class Database:
             wait: Seconds to wait for it; 0: only if it is free; None: as long as it takes.
 
         Raises:
-            LeaseLost: The lock was lost; the body was cancelled at once.
+            LeaseLost: The lease expired or was revoked, or the lock's key was deleted. The body was
+                cancelled; if it blocked instead, the error is raised at exit. Also raised if the cluster does
+                not confirm at exit, within the client's timeout, that the lock was still held.
             NotAcquired: Others held it for all of ``wait``; the body did not run.
         """
         return Line(self._client, name).hold(b"", ttl, wait)
@@ -265,6 +270,9 @@ class Database:
             name: Whoever uses the same one belongs together.
             parties: How many, 1 to 128.
             ttl: Seconds until the others go on without this program when it has died or is cut off.
+
+        Raises:
+            LeaseLost: This party's lease or key was lost, and the others go on without it; see ``lock``.
         """
         return open_barrier(self._client, name, parties, ttl)
 

@@ -65,7 +65,7 @@ class Election(Generic[AnyStr]):
             wait: Seconds to wait for the office; None: as long as it takes.
 
         Raises:
-            LeaseLost: The office was lost; the body was cancelled at once.
+            LeaseLost: Leadership was lost; see ``Database.lock``.
             NotAcquired: Others led for all of ``wait``.
         """
         async with self._line.hold(encode(value), ttl, wait) as held:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from math import inf
 from typing import TypeVar
 
@@ -27,7 +27,10 @@ GOODBYE_SECONDS = 1.0
 
 
 class LeaseLost(OutcomeUnknown):
-    """The lease ended before the body did, which was cancelled: how far it came is not known here.
+    """A scope lost its lease or its key before the body ended, or could not confirm that it still had them.
+
+    The body was cancelled at its next checkpoint. If it had none, it ran to its end, possibly at the same
+    time as the next holder.
 
     Example::
 
@@ -35,7 +38,7 @@ class LeaseLost(OutcomeUnknown):
             async with db.lock("backup"):
                 await trio.sleep(1)
         except tercet.LeaseLost:
-            print("somebody else may be at it by now: begin anew")
+            print("another client may hold the lock now")
     """
 
 
@@ -78,14 +81,15 @@ async def open_lease(client: Client, ttl: int) -> AsyncIterator[Lease]:
     until = trusted_until(asked_at, granted.ttl)
     body = trio.CancelScope()
     alive = KeepAlive(client, granted.id, alive_until=until, on_lost=body.cancel)
+    existed = True
     with body:
         try:
             async with alive:
                 yield Lease(granted.id, granted.ttl, clock, alive)
         finally:
             if not alive.lost.is_set():
-                await _say_goodbye(client, granted.id)
-    if alive.lost.is_set():
+                existed = await _say_goodbye(client, granted.id)
+    if alive.lost.is_set() or not existed:
         raise LeaseLost(
             f"lease {granted.id:x} was lost: it was revoked, or not renewed within its {granted.ttl} s"
         )
@@ -122,7 +126,11 @@ async def hold_by_lease(
             await clock.sleep(RETRY_SECONDS)
 
 
-async def _say_goodbye(client: Client, lease_id: int) -> None:
-    """End the lease now, so that nobody has to wait for its end."""
-    with trio.CancelScope(shield=True), client.world.clock.timeout(GOODBYE_SECONDS), suppress(TercetError):
-        await client.lease_revoke(lease_id)
+async def _say_goodbye(client: Client, lease_id: int) -> bool:
+    """Revoke the lease, so that waiters need not wait for it to expire. Return False if it was gone."""
+    with trio.CancelScope(shield=True), client.world.clock.timeout(GOODBYE_SECONDS):
+        try:
+            await client.lease_revoke(lease_id)
+        except TercetError as error:
+            return error != LEASE_NOT_FOUND
+    return True

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from math import inf
+from typing import Final
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 
@@ -18,10 +19,14 @@ from ..client.client import Client
 from ..client.errors import Compacted, Unreachable
 from ..client.prefix import prefix_end
 from ..client.values import Compare, Get, GetResult, KeyValue, Put
+from .guard import OwnedKey, guard_key
 from .lease import Lease, LeaseLost, hold_by_lease
 from .text import decode, encode
 
-__all__ = ["Held", "Line", "NotAcquired", "is_place", "take_place"]
+__all__ = ["Held", "Line", "NotAcquired", "is_place", "owned_key", "take_place"]
+
+#: A waiter reads the queue again after this many seconds without an event, in case its watch missed one.
+RECHECK_SECONDS: Final = 30.0
 
 
 class NotAcquired(Rejected):
@@ -64,13 +69,21 @@ class Held:
         return Compare.create_revision(self.key, "=", self.revision)
 
 
+def owned_key(held: Held) -> OwnedKey:
+    """Return the key that represents ``held``, for ``guard_key``."""
+    return OwnedKey(held.key, held.revision, held.lease.id, held.lease.ttl)
+
+
 def _name(lease_id: int) -> bytes:
     """What etcd's recipes call the key of a lease."""
     return b"%x" % (lease_id & (1 << 64) - 1)
 
 
 def is_place(prefix: bytes, row: KeyValue) -> bool:
-    """Whether a key below ``prefix`` is somebody's place; applications may keep their own keys there, too."""
+    """Return whether ``row`` is a contender's key; applications may keep other keys below ``prefix``.
+
+    ``row`` must not come from a ``keys_only`` range: etcd 3.7 omits the lease there.
+    """
     return row.lease != 0 and row.key == prefix + _name(row.lease)
 
 
@@ -103,12 +116,12 @@ class Line:
 
     @asynccontextmanager
     async def hold(self, value: bytes, ttl: int, wait: float | None) -> AsyncIterator[Held]:
-        """Wait for a turn, and have it while the body runs; the lease's loss cancels that.
+        """Acquire, and hold while the body runs. Losing the lease or the key cancels the body.
 
         Args:
-            value: What the key tells others.
-            ttl: The lease's, in seconds: so long others wait for who dies.
-            wait: Seconds to stand in line; 0: only if nobody is before; None: as long as it takes.
+            value: The key's value.
+            ttl: The lease's TTL in seconds.
+            wait: Seconds to wait; 0: acquire only if free; None: no limit.
         """
         clock = self._client.world.clock
         until = inf if wait is None else clock.monotonic() + wait
@@ -120,7 +133,8 @@ class Line:
                 raise NotAcquired(f"{decode(self.prefix[:-1])!r} is held by others")
             return held
 
-        async with hold_by_lease(self._client, ttl, gain, until) as held:
+        client = self._client
+        async with hold_by_lease(client, ttl, gain, until) as held, guard_key(client, owned_key(held)):
             yield held
 
     async def _wait(self, held: Held, wait: float | None) -> bool:
@@ -141,21 +155,23 @@ class Line:
                 before = await self._before(held)
                 if before is None:
                     return
-                await self._let_go(*before)
+                with self._client.world.clock.timeout(RECHECK_SECONDS):
+                    await self._let_go(*before)
             except LeaseLost:
                 raise
             except (Compacted, OutcomeUnknown, Unreachable):
                 await self._client.world.clock.sleep(RETRY_SECONDS)
 
     async def _let_go(self, last: bytes, revision: int) -> None:
-        """Wait until somebody leaves who was here at ``revision``.
+        """Wait until a contender that was queued at ``revision`` may have left.
 
-        Who is next in line is woken by the one before him alone; one of several may be let in by any.
+        A lock's waiter watches only its predecessor ``last``; a semaphore's waiter watches all contenders.
         """
         key, end = (last, b"") if self._size == 1 else (self.prefix, prefix_end(self.prefix))
         async with self._client.watch(key, range_end=end, start_revision=revision + 1) as watch:
-            while not any(event.kind == "delete" for event in (await watch.receive()).events):
-                pass
+            async for batch in watch:
+                if any(one.kind == "delete" or not is_place(self.prefix, one.kv) for one in batch.events):
+                    return
 
     async def _before(self, held: Held) -> tuple[bytes, int] | None:
         """The last of those who were here before, and when it was seen; None when it is the holder's turn."""
@@ -167,19 +183,17 @@ class Line:
         return (places[0].key, revision) if len(places) >= self._size else None
 
     async def _older(self, held: Held, limit: int) -> tuple[tuple[KeyValue, ...], int]:
-        """The keys below the name that are older than the holder's, the youngest first."""
+        """Return the keys created before ``held``, newest first, and the revision of the read."""
         older = Get(
             self.prefix,
             prefix_end(self.prefix),
             limit=limit,
-            keys_only=True,
             sort_order="descend",
             sort_target="create",
             max_create_revision=held.revision - 1,
         )
-        seen = await self._client.txn([held.is_held()], [older], repeatable=True)
-        if not seen.succeeded:
-            raise LeaseLost(f"{decode(held.key)!r} was deleted while its owner stood in line")
-        [others] = seen.responses
-        assert isinstance(others, GetResult)
+        seen = await self._client.txn((), [Get(held.key), older], repeatable=True)
+        own, others = (found for found in seen.responses if isinstance(found, GetResult))
+        if not any(map(owned_key(held).matches, own.kvs)):
+            raise owned_key(held).lost()
         return others.kvs, seen.header.revision

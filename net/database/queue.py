@@ -13,8 +13,9 @@ from typing import AnyStr, Generic
 
 from ..client.client import Client
 from ..client.values import Compare, Delete, Get, GetResult, Operation, Put
+from .guard import guard_key
 from .lease import Lease, hold_by_lease
-from .line import Held
+from .line import Held, owned_key
 from .text import Reader, below, encode, reader_of
 from .views import Views
 
@@ -76,13 +77,19 @@ class Queue(Generic[AnyStr]):
             ttl: Seconds until another worker gets the job when this one has died or is cut off.
 
         Raises:
-            LeaseLost: The job was lost to others, and the body cancelled at once. Take the next one.
+            LeaseLost: The claim or its lease was lost, and the body was cancelled. Another worker may get
+                the job.
         """
         async with hold_by_lease(self._client, ttl, self._claim) as job:
-            yield job
-            done = [Delete(self._jobs + job.key[len(self._claims) :]), Delete(job.key)]
-            # Nobody else deletes the claim while the lease lives: if it is gone, this was done already.
-            await self._client.txn([job.is_held()], done, repeatable=True)
+            async with guard_key(self._client, owned_key(job)):
+                yield job
+            key = self._jobs + job.key[len(self._claims) :]
+            done = await self._client.txn(
+                [job.is_held()], [Delete(key), Delete(job.key)], [Get(key, count_only=True)], repeatable=True
+            )
+            # A retry of a successful attempt also fails the comparison, but then the job is gone.
+            if any(isinstance(found, GetResult) and found.count for found in done.responses):
+                raise owned_key(job).lost()
 
     async def _claim(self, lease: Lease) -> Job[AnyStr]:
         """Wait until there is a job that nobody does, and until nobody else was quicker."""

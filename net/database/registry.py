@@ -14,6 +14,7 @@ from tercet.core.errors import TercetError
 from ..client.client import Client
 from ..client.values import Put
 from ..tasks import beside
+from .guard import watch_while
 from .lease import open_lease
 from .text import Reader, below, encode, reader_of
 from .views import Views
@@ -43,13 +44,14 @@ class Registry(Generic[AnyStr]):
     async def register(
         self, instance: str | bytes, value: str | bytes = "", *, ttl: int = 5
     ) -> AsyncIterator[None]:
-        """Be in the registry while the body runs.
+        """Keep an entry in the registry while the body runs.
 
-        An instance that was cut off for longer than ``ttl`` has vanished for the others; it goes on serving,
-        and comes back by itself as soon as the cluster can be reached and takes it.
+        The body is never cancelled. If the entry is deleted, or its lease expires or is revoked, the entry
+        is written again as soon as the cluster accepts it.
 
         Args:
-            instance: Its name, such as ``10.0.0.1:8080``. Another one with the same name takes its place.
+            instance: Its name, such as ``10.0.0.1:8080``. A later instance with the same name replaces this
+                one until it leaves.
             value: What others shall know of it.
             ttl: Seconds until others stop seeing an instance that has died.
         """
@@ -68,17 +70,17 @@ class Registry(Generic[AnyStr]):
         return Views(self._client, below(self._prefix), self._look)
 
     async def _stay(self, key: bytes, value: bytes, ttl: int, there: trio.Event) -> None:
-        """Put the entry, and again whenever its lease was lost, until cancelled."""
+        """Write the entry, and write it again whenever it disappears, until cancelled."""
         while True:
             try:
                 async with open_lease(self._client, ttl) as lease:
-                    await self._client.txn((), [Put(key, value, lease.id)], repeatable=True)
+                    done = await self._client.txn((), [Put(key, value, lease.id)], repeatable=True)
                     there.set()
-                    await trio.sleep_forever()
+                    await watch_while(self._client, key, done.header.revision, lease.ttl)
             except TercetError:  # a refusal, too, such as of a full cluster, is no reason to stop serving
                 if not there.is_set():
                     raise
-                await self._client.world.clock.sleep(PAUSE_SECONDS)
+            await self._client.world.clock.sleep(PAUSE_SECONDS)
 
     async def _look(self) -> tuple[dict[AnyStr, AnyStr], int]:
         start, end = below(self._prefix)

@@ -116,6 +116,29 @@ def test_a_lock_is_held_while_its_command_runs(cluster: Cluster) -> None:
     holder.communicate()
 
 
+def test_lock_terminates_its_command_when_the_key_is_deleted(cluster: Cluster) -> None:
+    holder = started(cluster, "lock", "ctl/lost", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; exec sleep 600")
+    said(cluster, "del", line(holder).strip())
+    _, error = holder.communicate(timeout=PATIENCE)
+    assert (holder.returncode, error) == (1, "Error: session expired\n")
+
+
+def test_lock_does_not_run_its_command_when_the_key_was_deleted_during_the_wait(cluster: Cluster) -> None:
+    said(cluster, "put", "ctl/gone/holder", "x")
+    waiter = started(cluster, "lock", "ctl/gone", "--", "echo", "ran")
+    keys = ("get", "ctl/gone/", "--prefix", "--keys-only")
+    wait_until("the contender waits", lambda: said(cluster, *keys).count("ctl/gone/") == 2)
+    said(cluster, "del", "ctl/gone/", "--prefix")
+    assert waiter.communicate(timeout=PATIENCE) == ("", "Error: session expired\n")
+
+
+def test_elect_exits_when_the_leader_key_is_deleted(cluster: Cluster) -> None:
+    leader = started(cluster, "elect", "ctl/deposed", "me")
+    said(cluster, "del", line(leader).strip())
+    _, error = leader.communicate(timeout=PATIENCE)
+    assert (leader.returncode, error) == (1, "Error: elect: session expired\n")
+
+
 def test_an_election_passes_on(cluster: Cluster) -> None:
     first = started(cluster, "elect", "ctl/el", "one")
     assert line(first).startswith("ctl/el/")

@@ -207,15 +207,14 @@ def test_a_write_may_depend_on_what_is_held() -> None:
         async with setting.connect() as db:
             async with db.lock("l") as held:
                 await db.put("x", "1", held=held)
-                await db.delete(held.key)
-                with pytest.raises(tercet.Conflict, match="is not held at revision"):
-                    await db.put("x", "2", held=held)
+            with pytest.raises(tercet.Conflict, match="is not held at revision"):
+                await db.put("x", "2", held=held)
 
-                async def write(txn: tercet.Transaction) -> None:
-                    txn.put("x", "3")
+            async def write(txn: tercet.Transaction) -> None:
+                txn.put("x", "3")
 
-                with pytest.raises(tercet.Conflict, match="is not held at revision"):
-                    await db.transaction(write, held=held)
+            with pytest.raises(tercet.Conflict, match="is not held at revision"):
+                await db.transaction(write, held=held)
             assert await db.get("x") == "1"
 
     with_cluster(test)
