@@ -13,8 +13,12 @@ DEBIAN_PACKAGES := etcd-server etcd-client nghttp2-client chromium postgresql go
 PROGRAMS := etcd etcdctl h2load chromium node npm psql prometheus curl ip
 # What etcd's own suite is built from: Debian's sources, with the compiler of their time.
 FILES := /usr/lib/go/bin/go /usr/share/gocode/src/go.etcd.io/etcd
+# etcd releases that the client is tested against, in addition to Debian's 3.4.
+ETCD_35 := 3.5.36
+ETCD_36 := 3.6.17
+ETCD_37 := 3.7.4
 
-.PHONY: help install cluster test check lint types unit debian tools bench zoo etcd-suite proto clean
+.PHONY: help install cluster test check lint types unit client-matrix debian tools bench zoo etcd-suite proto clean
 
 help:
 	@echo "make install   install into .venv; then: . .venv/bin/activate"
@@ -22,6 +26,7 @@ help:
 	@echo "make test      install what the tests need, then lint, type-check and test"
 	@echo "make check     lint and types only"
 	@echo "make unit      the tests only; PYTEST_ARGS='-k wal' picks some, WORKERS=1 runs them one by one"
+	@echo "make client-matrix  the client's tests against Tercet and etcd 3.4, 3.5, 3.6 and 3.7"
 	@echo "make bench     etcd and Tercet side by side"
 	@echo "make zoo       plant every known bug, find it, shrink it, replay it"
 	@echo "make etcd-suite  etcd's own end-to-end tests; SUITE_ARGS='--ctl ours' tries tercetctl, too"
@@ -47,6 +52,9 @@ types: $(VENV)/.dev-installed
 
 unit: $(VENV)/.dev-installed
 	$(BIN)/pytest -n $(WORKERS) --dist loadgroup $(PYTEST_ARGS)
+
+client-matrix: $(VENV)/.dev-installed debian $(TOOLS)/bin/etcd35 $(TOOLS)/bin/etcd36 $(TOOLS)/bin/etcd37
+	$(BIN)/pytest -rs tests/e2e/test_client_library.py $(PYTEST_ARGS)
 
 bench: $(VENV)/.dev-installed debian
 	$(BIN)/tercet bench
@@ -84,7 +92,10 @@ debian:
 
 # Clients of other languages, each in a folder of its own: their dependencies must not meet ours.
 tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/node/.installed $(TOOLS)/browser/.installed \
-	$(TOOLS)/node-etcd/.installed $(TOOLS)/vip-manager/.installed
+	$(TOOLS)/node-etcd/.installed $(TOOLS)/vip-manager/.installed $(TOOLS)/bin/etcd37
+
+$(TOOLS)/bin/etcd%:
+	@tests/e2e/build_etcd.sh $(ETCD_$*) $@
 
 $(TOOLS)/python-etcd3/.installed:
 	$(PYTHON) -m venv $(TOOLS)/python-etcd3

@@ -1,28 +1,200 @@
-"""``tercet.connect`` to members that are programs: from Trio, from asyncio, and beside etcd's own tools."""
+"""``tercet.connect`` against real servers. Every test runs against Tercet and etcd 3.4 to 3.7."""
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager
 
 import pytest
 import trio
 
 import tercet
 
+from .etcd_servers import SERVERS, cluster_of
 from .processes import PATIENCE, PATIENT_FLAGS, Cluster, environment
 
+Recipe = Callable[[tercet.Database, str], AbstractAsyncContextManager[tercet.Held]]
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("library")) as running:
+#: In seconds; long enough that a busy host loses no lease.
+TTL = 60
+#: How to acquire each recipe, and how many holders it admits.
+RECIPES: dict[str, tuple[Recipe, int]] = {
+    "lock": (lambda db, name: db.lock(name, ttl=TTL), 1),
+    "election": (lambda db, name: db.election(name).campaign("me", ttl=TTL), 1),
+    "semaphore": (lambda db, name: db.semaphore(name, 2, ttl=TTL), 2),
+}
+
+
+@pytest.fixture(scope="module", params=SERVERS)
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster_of(request.param, tmp_path_factory.mktemp("library")) as running:
+        if request.param != "tercet":
+            series = running.members[0].status()["version"].split(".")[:2]
+            assert "etcd" + "".join(series) == request.param
         yield running
 
 
 def connect(cluster: Cluster) -> tercet.Database:
     return tercet.connect(cluster.endpoints, timeout=PATIENCE)
+
+
+@pytest.mark.parametrize(("recipe", "acquisitions"), [("lock", 300), ("election", 40), ("semaphore", 40)])
+async def test_four_contending_clients_never_overlap(
+    cluster: Cluster, recipe: str, acquisitions: int
+) -> None:
+    acquire, size = RECIPES[recipe]
+    inside: set[int] = set()
+    occupancy: list[int] = []
+    tokens: list[int] = []
+
+    async def contend() -> None:
+        async with connect(cluster) as db:
+            for _ in range(acquisitions // 4):
+                async with acquire(db, f"contended-{recipe}") as held:
+                    inside.add(held.revision)
+                    occupancy.append(len(inside))
+                    tokens.append(held.revision)
+                    await db.put("guarded", "x", held=held)
+                    inside.remove(held.revision)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(4):
+            nursery.start_soon(contend)
+    assert len(occupancy) == acquisitions
+    assert sum(count > size for count in occupancy) == 0
+    assert size > 1 or tokens == sorted(tokens)
+
+
+async def test_full_semaphore_rejects_a_contender_and_ignores_other_keys(cluster: Cluster) -> None:
+    async with connect(cluster) as db:
+        await db.put("full/1", "an application's key")
+        async with db.semaphore("full", 2, ttl=TTL, wait=0), db.semaphore("full", 2, ttl=TTL, wait=0):
+            with pytest.raises(tercet.NotAcquired):
+                async with db.semaphore("full", 2, ttl=TTL, wait=0):
+                    pass
+
+
+@pytest.mark.parametrize("eviction", ["delete", "revoke"])
+@pytest.mark.parametrize("recipe", RECIPES)
+async def test_evicted_holder_is_cancelled(cluster: Cluster, recipe: str, eviction: str) -> None:
+    async with connect(cluster) as db:
+        with pytest.raises(tercet.LeaseLost):
+            async with RECIPES[recipe][0](db, "evicted") as held:
+                if eviction == "delete":
+                    await db.delete(held.key)
+                else:
+                    await db._client.lease_revoke(held.lease.id)
+                await trio.sleep(TTL / 4)  # ends before the periodic read, so only the watch can cancel it
+                pytest.fail("the body was not cancelled")
+
+
+@pytest.mark.needs("etcdctl")
+async def test_scopes_raise_when_revoked_while_the_body_blocks(cluster: Cluster) -> None:
+    async with connect(cluster) as db:
+        with pytest.raises(tercet.LeaseLost):
+            async with db.lock("blocked", ttl=TTL) as held:
+                cluster.etcdctl("lease", "revoke", f"{held.lease.id:x}")
+        with pytest.raises(tercet.LeaseLost):
+            async with db.lease(TTL) as lease:
+                cluster.etcdctl("lease", "revoke", f"{lease.id:x}")
+
+
+async def test_barrier_releases_its_parties_in_one_round(cluster: Cluster) -> None:
+    steps: list[str] = []
+    rounds: set[int] = set()
+
+    async def party() -> None:
+        async with connect(cluster) as db:
+            steps.append("arrived")
+            async with db.barrier("barrier", 3, ttl=TTL) as revision:
+                rounds.add(revision)
+                steps.append("inside")
+            steps.append("left")
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(party)
+    assert (steps, len(rounds)) == (["arrived"] * 3 + ["inside"] * 3 + ["left"] * 3, 1)
+
+
+async def test_queue_hands_out_jobs_in_order_and_returns_failed_ones(cluster: Cluster) -> None:
+    async with connect(cluster) as db:
+        queue = db.queue("queue")
+        for value in "abc":
+            await queue.put(value)
+        async with queue.take(ttl=TTL) as first, queue.take(ttl=TTL) as second:
+            assert (first.value, second.value, await queue.size()) == ("a", "b", 3)
+        with pytest.raises(ZeroDivisionError):
+            async with queue.take(ttl=TTL):
+                raise ZeroDivisionError
+        async with queue.take(ttl=TTL) as third:
+            assert third.value == "c"
+        assert await queue.size() == 0
+
+
+async def test_registry_restores_a_deleted_entry(cluster: Cluster) -> None:
+    async with connect(cluster) as db:
+        registry = db.registry("registry")
+        async with registry.register("web", "blue", ttl=TTL), db.watch("registry/web") as changes:
+            assert await registry.instances() == {"web": "blue"}
+            await db.delete("registry/web")
+            with trio.fail_after(PATIENCE):
+                assert [(await anext(changes)).value for _ in range(2)] == [None, "blue"]
+
+
+async def test_election_reports_the_leader_and_its_proclamations(cluster: Cluster) -> None:
+    async with connect(cluster) as db:
+        election = db.election("observed")
+        leaders = election.leaders()
+        assert await anext(leaders) is None
+        async with election.campaign("first", ttl=TTL) as office:
+            await office.proclaim("second")
+            leader = await anext(leaders)
+            assert leader is not None and (leader.value, leader.lease) == ("second", office.lease.id)
+
+
+async def test_transaction_retries_when_a_range_that_it_read_changes(cluster: Cluster) -> None:
+    async with connect(cluster) as db:
+        await db.put("rows/1", "")
+        counts: list[int] = []
+
+        async def count(txn: tercet.Transaction) -> None:
+            counts.append(len(await txn.range(prefix="rows/")))
+            if len(counts) == 1:
+                await db.put("rows/2", "")
+            elif len(counts) == 2:
+                await db.delete("rows/1")
+            txn.put("row-count", str(counts[-1]))
+
+        await db.transaction(count)
+        assert (counts, await db.get("row-count")) == ([1, 2, 1], "1")
+
+
+async def test_ranges_conditions_and_compaction(cluster: Cluster) -> None:
+    async with connect(cluster) as db, db.lease(TTL) as lease:
+        first = await db.put("kv/a", "1", if_revision=0)
+        last = await db.put("kv/b", "2", lease=lease)
+        with pytest.raises(tercet.Conflict):
+            await db.put("kv/a", "again", if_revision=0)
+        rows = await db.range(prefix="kv/")
+        assert list(rows) == [
+            tercet.KeyValue("kv/a", "1", first, first, 1, 0),
+            tercet.KeyValue("kv/b", "2", last, last, 1, lease.id),
+        ]
+        assert (rows.revision >= last, rows.more) == (True, False)
+        assert (await db.range(prefix="kv/", limit=1)).more
+        assert (await db.range(prefix="kv/", revision=first)).as_dict() == {"kv/a": "1"}
+        key = tercet.Key("kv/a")
+        assert await db.txn(when=[key.value == "1"], then=[key.put("3")])
+        await db._client.compact(await db.put("kv/c", ""))
+        with pytest.raises(tercet.Rejected, match="compacted"):
+            await db.range(prefix="kv/", revision=first)
+        with pytest.raises(tercet.Compacted):
+            await anext(db.watch(prefix="kv/", since=first))
+        assert await db.delete(prefix="kv/") == 3
 
 
 async def test_the_same_code_runs_on_trio_and_on_asyncio(cluster: Cluster) -> None:
