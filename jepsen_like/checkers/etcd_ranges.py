@@ -113,6 +113,7 @@ def _compare(kv: Kv, version: Version, *, keys_only: bool) -> str:
     value, create, mod, number, lease = version
     if keys_only:
         value = ""
+        lease = lease if kv.lease else 0  # etcd 3.7 omits it
     if (kv.mod_revision, kv.value, kv.version, kv.create_revision, kv.lease) == (
         mod, value, number, create, lease,
     ):  # fmt: skip

@@ -7,6 +7,7 @@ from tercet.core.naming import no_such
 from . import (
     clients,
     corruption_check,
+    locks,
     old_api,
     raft_logs,
     raft_members,
@@ -27,7 +28,7 @@ MUTATIONS: dict[str, Mutation] = {
     mutation.name: mutation
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, replicated, watches,
-        clients, tokens, retention, old_api, corruption_check,
+        clients, tokens, retention, old_api, corruption_check, locks,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -19,6 +19,8 @@ from tercet.core.mvcc.store import Store
 from tercet.core.v2 import access, tree
 from tercet.jepsen_like.checking import check_history
 from tercet.jepsen_like.experiment import Outcome, Plan, Record, carry_out
+from tercet.jepsen_like.mutations import MUTATIONS
+from tercet.jepsen_like.mutations.locks import keys_only_without_lease
 from tercet.jepsen_like.workloads.guests import leases, ttls
 from tercet.jepsen_like.workloads.guests import tree as guests_tree
 from tercet.jepsen_like.workloads.guests.roster import GUESTS, faults_for
@@ -245,9 +247,31 @@ def test_what_a_transaction_writes_of_a_range_was_there_at_commit(monkeypatch: p
 def test_who_gives_up_waiting_leaves_the_line(
     owner: object, farewell: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(owner, farewell, nobody if owner is lease else lambda *_: None)
+    async def keep_lease(*_: object) -> bool:
+        return True
+
+    monkeypatch.setattr(owner, farewell, keep_lease if owner is lease else lambda *_: None)
     outcomes = (visit("contests", seed=seed)[0] for seed in range(3, 13))
     assert any("behind one who gave up is not let in" in one.reason for one in outcomes)
+
+
+@pytest.mark.parametrize(
+    ("mutation", "symptom"),
+    [
+        ("keys-only-lease", "is let into"),
+        ("unwatched-key", "after its eviction"),
+        ("unreported-loss", "ended without an error"),
+    ],
+)
+def test_lock_workload_finds_planted_bug(mutation: str, symptom: str) -> None:
+    with MUTATIONS[mutation].apply():
+        assert any(symptom in visit("contests", seed=seed)[0].reason for seed in range(3, 13))
+
+
+def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
+    with keys_only_without_lease():
+        outcome, _ = carry_out(Plan(seed=3, seconds=3.0, guests=("contests", "queues"), schedule=()))
+    assert outcome.verdict == "valid", outcome.reason
 
 
 def test_roles_of_api_2_allow_what_they_say(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,6 +29,7 @@ from tercet.net.database.line import Held
 from tercet.net.database.transaction import Transaction
 from tercet.sim.operator import LOGIN
 
+from .eviction import play_eviction
 from .giving_up import play_giving_up
 from .guest import Doubt, Guest, Wrong
 
@@ -41,6 +42,7 @@ _STAY_MS: Final = 600
 _KINDS: Final = ("lock", "election", "lock", "semaphore", "lock", "election", "count")
 _SLOT_SECONDS: Final = 1.5  # so long all want the same
 _OBSERVERS: Final = 0.3  # so many of those who could stand for election look on
+_EVICTIONS: Final = 0.25  # the fraction of iterations that begin with an eviction
 _COUNTERS: Final = 3
 #: Refusals of who has led.
 _LOST: Final = (
@@ -63,6 +65,8 @@ class _Room(msgspec.Struct):
 async def play_contests(guest: Guest) -> None:
     """One turn at a lock or an office, or a look at who leads."""
     draw = guest.draw
+    if guest.last or draw.random() < _EVICTIONS:
+        await play_eviction(guest)
     if guest.last and not guest.leaping:
         await play_giving_up(guest)
     kind = "lock" if guest.last else _KINDS[_slot(guest) % len(_KINDS)]
