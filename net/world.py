@@ -242,7 +242,18 @@ class Backend(Protocol):
 
 
 class Disk(Protocol):
-    """The member's file system. Paths are strings; relative ones are the caller's mistake."""
+    """The member's file system. Paths must be absolute.
+
+    The synchronous methods block until the disk responds. While its Raft core runs, a member calls those that
+    change the file system only through ``offload``; the simulator enforces this.
+    """
+
+    async def offload(self, job: Callable[[], T]) -> T:
+        """Run ``job``, which makes blocking calls to this disk, in a disk thread and return its result.
+
+        Cancellation takes effect only before the job starts. The job must not use Trio, the probe, or state
+        that other tasks change. Raises what the job raises.
+        """
 
     def exists(self, path: str) -> bool: ...
 

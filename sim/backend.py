@@ -74,6 +74,7 @@ class SimBackend:
         self._state = self._inode.state
 
     def commit_now(self, changes: Iterable[Change]) -> None:
+        self._process.blocking_disk_operation("commit_now")
         state, growth, checksum = self._changed(changes)
         disk = self._disk
         disk.check_error()

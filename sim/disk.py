@@ -258,6 +258,17 @@ class SimDisk:
         if problem is not None:
             raise problem
 
+    async def wait_for_thread(self, process: Process) -> None:
+        """Wait for the latency of one offloaded job, 1/8 of an fsync's; cancellable only on entry."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        process.check()
+        due = self.program_now() + (self.sync_latency_ns * self.slow_factor >> 3)
+        self.busy_until = max(self.busy_until, due)
+        waiter = Waiter(process)
+        self.engine.at(due, lambda _: waiter.fire())
+        with trio.CancelScope(shield=True):
+            await waiter.wait()
+
     def sync_in_place(self, inode: Inode, process: Process) -> None:
         """A sync that blocks the program's loop: the program goes on as if the latency had passed."""
         if self.on_sync is not None:

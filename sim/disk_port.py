@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import errno
 import posixpath
+from collections.abc import Callable
+from typing import TypeVar
 
 from tercet.core.errors import Corruption
 
@@ -17,6 +19,8 @@ from .host import Process
 from .inode import Inode
 
 __all__ = ["DiskPort"]
+
+T = TypeVar("T")
 
 
 class _Lock:
@@ -39,8 +43,11 @@ class _File:
         self._inode = inode
         self._open = True
 
-    def _operation(self) -> None:
-        self._process.disk_operation()
+    def _operation(self, blocking: str = "") -> None:
+        if blocking:
+            self._process.blocking_disk_operation(blocking)
+        else:
+            self._process.disk_operation()
         if not self._open:
             raise ValueError(f"{self._path} is closed")
         if self._disk.error_rate:
@@ -63,12 +70,12 @@ class _File:
         return self._disk.misread(data) if self._disk.misreads and data else data
 
     def truncate(self, size: int) -> None:
-        self._operation()
+        self._operation("truncate")
         self._disk.check_space(size - self._inode.size)
         self._inode.resize(size, self._disk.program_now())
 
     def allocate(self, size: int) -> None:
-        self._operation()
+        self._operation("allocate")
         if size > self._inode.size:
             self._disk.check_space(size - self._inode.size)
             self._inode.resize(size, self._disk.program_now())
@@ -93,6 +100,15 @@ class DiskPort:
         self._process = process
         self._disk = disk
 
+    async def offload(self, job: Callable[[], T]) -> T:
+        process = self._process
+        await self._disk.wait_for_thread(process)
+        process.in_disk_thread = True
+        try:
+            return job()
+        finally:
+            process.in_disk_thread = False
+
     def exists(self, path: str) -> bool:
         path = _absolute(path)
         return path in self._disk.files or path in self._disk.folders
@@ -108,7 +124,7 @@ class DiskPort:
         return sorted(names)
 
     def make_dirs(self, path: str) -> None:
-        self._process.disk_operation()
+        self._process.blocking_disk_operation("make_dirs")
         path = _absolute(path)
         while path not in self._disk.folders:
             if path in self._disk.files:
@@ -123,7 +139,7 @@ class DiskPort:
         return inode.read(0, inode.size)
 
     def write_atomic(self, path: str, data: bytes) -> None:
-        self._process.disk_operation()
+        self._process.blocking_disk_operation("write_atomic")
         path = _absolute(path)
         self._need_folder(posixpath.dirname(path))
         self._disk.check_error()
@@ -139,7 +155,7 @@ class DiskPort:
             disk.commit_folder(posixpath.dirname(path))
 
     def open(self, path: str, *, create: bool = False) -> _File:
-        self._process.disk_operation()
+        self._process.blocking_disk_operation("open")
         path = _absolute(path)
         inode = self._disk.files.get(path)
         if inode is None:
@@ -152,7 +168,7 @@ class DiskPort:
         return _File(self._process, self._disk, path, inode)
 
     def open_backend(self, path: str) -> SimBackend:
-        self._process.disk_operation()
+        self._process.blocking_disk_operation("open_backend")
         path = _absolute(path)
         self._disk.check_error()
         inode = self._disk.files.get(path)
@@ -167,18 +183,18 @@ class DiskPort:
         return SimBackend(self._process, self._disk, inode)
 
     def rename(self, old: str, new: str) -> None:
-        self._process.disk_operation()
+        self._process.blocking_disk_operation("rename")
         inode = self._find(old)
         self._need_folder(posixpath.dirname(_absolute(new)))
         self._disk.change("rename", f"{_absolute(old)}\0{_absolute(new)}", inode)
 
     def remove(self, path: str) -> None:
-        self._process.disk_operation()
+        self._process.blocking_disk_operation("remove")
         self._find(path)
         self._disk.change("unlink", _absolute(path))
 
     def sync_dir(self, path: str) -> None:
-        self._process.disk_operation()
+        self._process.blocking_disk_operation("sync_dir")
         self._disk.check_error()
         path = _absolute(path)
         self._need_folder(path)

@@ -11,6 +11,7 @@ happens for a moment when a program blocks its own loop, as with a sync in place
 
 from __future__ import annotations
 
+import inspect
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
@@ -184,6 +185,7 @@ class Process:
         self._handles = 0
         #: The task that owns this process's Raft core; None until a core starts.
         self.core_task: trio.lowlevel.Task | None = None
+        self.in_disk_thread = False  # a job of ``Disk.offload`` is running
 
     def die(self) -> None:
         """Make every handle inert and wake whoever waits with ``ProcessDied``."""
@@ -208,6 +210,18 @@ class Process:
             host.reached("disk")
         if not self.alive:
             raise ProcessDied(host.name)
+
+    def blocking_disk_operation(self, name: str) -> None:
+        """As ``disk_operation``, for a call that blocks its thread for as long as the disk hangs.
+
+        Raises:
+            AssertionError: The program made the call on the event loop while its Raft core runs.
+        """
+        core = self.core_task
+        if core is not None and not self.in_disk_thread and CURRENT_PROCESS.get(None) is self:
+            if self.alive and inspect.getcoroutinestate(core.coro) != inspect.CORO_CLOSED:
+                raise AssertionError(f"{self.host.name} called {name} on the event loop of its Raft core")
+        self.disk_operation()
 
     def network_operation(self) -> None:
         """To be called before every operation on the network."""

@@ -161,3 +161,7 @@ def test_no_file_names_a_machine() -> None:
         if pattern.search(path.read_text(errors="replace")):
             named.append(name)
     assert named == []
+
+
+def test_every_task_in_net_belongs_to_a_nursery() -> None:
+    assert [path.name for path in python_files("net") if "spawn_system_task" in path.read_text()] == []

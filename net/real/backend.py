@@ -15,7 +15,7 @@ import errno
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 import lmdb
 
@@ -26,6 +26,8 @@ from .sealed import SEAL_BYTES, Unsealed, seal, unseal
 from .threads import DiskThreads
 
 __all__ = ["OnDamage", "RealBackend"]
+
+T = TypeVar("T")
 
 _MAP_BYTES = 1 << 40
 _MAP_BYTES_LEAST = 1 << 31
@@ -253,7 +255,7 @@ class RealBackend:
     async def defragment(self) -> None:
         temporary = f"{self._path}.defrag"
 
-        def copy() -> None:
+        def rewrite() -> _Environment:
             with suppress(FileNotFoundError):
                 os.unlink(temporary)
             with _translated(self._path):
@@ -264,13 +266,13 @@ class RealBackend:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
+            with suppress(FileNotFoundError):
+                os.unlink(f"{self._path}-lock")  # views of the old file keep theirs
+            os.replace(temporary, self._path)
+            _sync_folder(self._path)
+            return _Environment(self._path, self._on_damage)
 
-        await self._job(copy)
-        with suppress(FileNotFoundError):
-            os.unlink(f"{self._path}-lock")  # views of the old file keep theirs
-        os.replace(temporary, self._path)
-        _sync_folder(self._path)
-        old, self._environment = self._environment, _Environment(self._path, self._on_damage)
+        old, self._environment = self._environment, await self._job(rewrite)
         self._current.close()
         old.release()
         self._current = _View(self._environment)
@@ -290,9 +292,9 @@ class RealBackend:
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed", self._path)
 
-    async def _job(self, work: Callable[[], None]) -> None:
+    async def _job(self, work: Callable[[], T]) -> T:
         self._check()
-        await self._threads.run(work)
+        return await self._threads.run(work)
 
 
 def _full(bucket: str, key: bytes) -> bytes:

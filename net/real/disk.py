@@ -10,7 +10,7 @@ import fcntl
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from .backend import RealBackend
 
 __all__ = ["RealDisk", "RealFile", "RealLock"]
+
+T = TypeVar("T")
 
 
 class RealFile:
@@ -149,6 +151,9 @@ class RealDisk:
     def __init__(self, threads: int = 4, *, durable: bool = True) -> None:
         self._file_class = RealFile if durable else _CarelessFile
         self._threads = DiskThreads(threads)
+
+    async def offload(self, job: Callable[[], T]) -> T:
+        return await self._threads.run(job)
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)

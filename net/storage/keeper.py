@@ -98,6 +98,8 @@ class Keeper:
         self._node: KeptNode | None = None
         self._bed = Bed()  # where ``run`` sleeps while there is nothing to keep
         self._busy = trio.Lock()  # a commit, a defragmentation or an installation is under way
+        self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
+        self._discarded = False  # that file is closed, and ``run`` has yet to delete it
         self._progress: deque[tuple[int, int]] = deque()  # index and bytes of the log, by commit
         #: Called after each commit, when the sizes may have changed.
         self.on_commit: list[Callable[[], None]] = []
@@ -144,6 +146,8 @@ class Keeper:
             if self._is_idle(node.machine):
                 await self._bed.sleep()
                 due = clock.monotonic() + COMMIT_SECONDS
+            if self._discarded:
+                await self._delete_discarded()
             pause = max(0.0, due - clock.monotonic())
             if node.machine.scrubbing:
                 self._scrubber.step(node.machine)
@@ -159,7 +163,7 @@ class Keeper:
 
     def _is_idle(self, machine: Machine) -> bool:
         """Nothing is to be done before the next entry is applied, or a snapshot installed."""
-        return not (machine.scrubbing or self._scrubbed or self._is_due(machine))
+        return not (machine.scrubbing or self._scrubbed or self._discarded or self._is_due(machine))
 
     async def commit(self) -> None:
         """Write what has changed; nothing happens when the log is behind, or nothing has changed."""
@@ -208,13 +212,23 @@ class Keeper:
 
     async def receive(self) -> Backend:
         """An empty backend for the rows of a snapshot; give it to ``install``, or ``discard`` it."""
-        self._remove_leftovers()
-        return self._world.disk.open_backend(f"{self._path}.new")
+        disk = self._world.disk
+        async with self._staging:
+            await disk.offload(self._remove_leftovers)
+            self._discarded = False
+            return await disk.offload(partial(disk.open_backend, f"{self._path}.new"))
 
     def discard(self, received: Backend) -> None:
-        """Forget rows that were received."""
+        """Close a backend from ``receive``; ``run`` deletes its file in the background."""
         received.close()
-        self._remove_leftovers()
+        self._discarded = True
+        self._bed.wake()
+
+    async def _delete_discarded(self) -> None:
+        async with self._staging:
+            if self._discarded:  # otherwise ``receive`` has reused the name
+                await self._world.disk.offload(self._remove_leftovers)
+                self._discarded = False
 
     async def install(self, received: Backend, hard_state: HardState) -> Machine:
         """Put a received state in place of backend and log; the machine that it makes.
@@ -240,16 +254,17 @@ class Keeper:
         with trio.CancelScope(shield=True), collector_paused():  # a thread reads what would be closed
             loaded = await self._world.compute.run(partial(load_machine, received, self._limits.machines))
         self._world.probe.point("keeper.install.staged")
+        disk = self._world.disk
         async with self._busy:
             received.close()
             old = self.backend  # serves what the present machine still reads
-            self._world.disk.rename(f"{self._path}.new", self._path)
+            await disk.offload(partial(disk.rename, f"{self._path}.new", self._path))
             self._world.probe.point("keeper.install.renamed")
-            self._world.disk.sync_dir(self._folder)
+            await disk.offload(partial(disk.sync_dir, self._folder))
             self._world.probe.point("keeper.install.durable")
-            self._remove_leftovers()
-            self._remove(f"{self._path}-lock")  # of the old file
-            self.backend = self._world.disk.open_backend(self._path)
+            await disk.offload(self._remove_leftovers)
+            await disk.offload(partial(self._remove, f"{self._path}-lock"))  # of the old file
+            self.backend = await disk.offload(partial(disk.open_backend, self._path))
             self._adopt(loaded)
             await self._storage.restart_at(meta.index, meta.term, hard_state)
             self._world.probe.point("keeper.install.done")
@@ -300,7 +315,7 @@ class Keeper:
             if first:
                 await trio.lowlevel.checkpoint()
             machine.store.settle(records.records[first : first + _SETTLED_AT_ONCE])
-        self._let_go(node)
+        await self._let_go(node)
         self._tell()
 
     # ---- the log
@@ -338,7 +353,7 @@ class Keeper:
             progress.popleft()
         return base, state.log.term_at(base)
 
-    def _let_go(self, node: KeptNode) -> None:
+    async def _let_go(self, node: KeptNode) -> None:
         meta = self.meta
         if meta.base_index > self._announced:
             self._announced = meta.base_index
@@ -348,7 +363,7 @@ class Keeper:
                 "info", "compacted Raft logs", compact_index=meta.base_index, applied_index=meta.index
             )
             self._world.probe.point("keeper.release.announced")
-            self._storage.release(meta.base_index)
+            await self._storage.release(meta.base_index)
 
     # ---- the beginning
 

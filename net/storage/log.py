@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import posixpath
+from functools import partial
 
 import msgspec
 
@@ -202,25 +203,24 @@ class Storage:
         self._next_index = index + 1
         self._appending = False
         self._segments = [(path, 0) for path, _ in self._segments]
-        self.release(0)
+        await self.release(0)
 
-    def release(self, index: int) -> None:
-        """Remove the segments of which no entry above ``index`` is needed; the open one stays.
+    async def release(self, index: int) -> None:
+        """Delete the closed segments that hold no entry above ``index``, oldest first.
 
-        Nothing goes while the open one has no record: the hard state is in the one before it.
+        May overlap an append, but not another release. Stops while the open segment is empty, because the
+        hard state is then in the previous one.
 
         Raises:
-            StorageFailed: the disk refused.
+            StorageFailed: A disk operation failed; the log rejects all further appends.
         """
-        if self._position.offset == HEADER_BYTES:
-            return
-        disk = self._world.disk
+        disk, segments = self._world.disk, self._segments
         try:
-            while len(self._segments) > 1 and self._segments[0][1] <= index:
-                path, _ = self._segments.pop(0)
-                disk.remove(path)
+            while len(segments) > 1 and segments[0][1] <= index and self._position.offset > HEADER_BYTES:
+                path, _ = segments.pop(0)
+                await disk.offload(partial(disk.remove, path))
                 self._world.probe.point("wal.release.removed")
-                disk.sync_dir(self._folder)  # each before the next: no gap whatever happens
+                await disk.offload(partial(disk.sync_dir, self._folder))  # one by one: a crash leaves no gap
                 self._world.probe.log("info", "released a WAL segment", path=path)
         except OSError as problem:
             raise self._fail(problem) from problem
@@ -291,13 +291,10 @@ class Storage:
         return file, offset, data, position
 
     async def _rotate(self, record_bytes: int) -> None:
-        """Go on in a new segment with room for a record of that size."""
-        file, header = self._create_segment(record_bytes)
-        await file.sync()
-        self._enter_segment(file, header)
+        """Continue in a new segment with room for a record of ``record_bytes``.
 
-    def _create_segment(self, record_bytes: int) -> tuple[DiskFile, SegmentHeader]:
-        """Write the next segment under its temporary name; the caller syncs it and enters it."""
+        The segment gets its final name only after its header is durable.
+        """
         before = self._header
         needed = HEADER_BYTES + record_bytes + _HARD_STATE_BYTES
         header = SegmentHeader(
@@ -308,23 +305,15 @@ class Storage:
             previous_crc=self._position.crc,
             nonce=self._nonces.getrandbits(64),
         )
-        file = self._world.disk.open(self._path(header) + ".tmp", create=True)
-        try:
-            file.allocate(header.capacity)
-            file.write_at(0, encode_header(header))
-        except BaseException:
-            file.close()
-            raise
-        return file, header
-
-    def _enter_segment(self, file: DiskFile, header: SegmentHeader) -> None:
-        """Give a synced segment its name and write there from now on."""
         disk, path = self._world.disk, self._path(header)
+        file = await disk.offload(partial(disk.open, path + ".tmp", create=True))
         try:
+            await disk.offload(partial(file.allocate, header.capacity))
+            await file.persist(0, encode_header(header))
             self._world.probe.point("wal.rotate.written")
-            disk.rename(path + ".tmp", path)
+            await disk.offload(partial(disk.rename, path + ".tmp", path))
             self._world.probe.point("wal.rotate.renamed")
-            disk.sync_dir(self._folder)
+            await disk.offload(partial(disk.sync_dir, self._folder))
         except BaseException:
             file.close()
             raise

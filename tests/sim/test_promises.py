@@ -82,7 +82,7 @@ def _hard_states_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _the_log_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     async def commit(self: Keeper, node: Any) -> None:
-        self._storage.release(node.machine.applied_index)
+        await self._storage.release(node.machine.applied_index)
         await right(self, node)
 
     right = Keeper._commit
@@ -152,6 +152,15 @@ def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.
     monkeypatch.setattr(CoreLoop, "_on_durable", on_durable)
     result, _ = load.run(4, schedule=(), nodes=1, seconds=0.1)
     assert "n1 stepped its Raft core from a second task" in str(result.problems)
+
+
+def test_a_blocking_disk_call_on_the_event_loop_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def inline(self: DiskPort, job: Callable[[], object]) -> object:
+        return job()
+
+    monkeypatch.setattr(DiskPort, "offload", inline)
+    result, _ = load.run(4, schedule=(), nodes=1, seconds=4.0, sizes={"wal_segment_bytes": 4096})
+    assert "n1 called open on the event loop" in str(result.problems)
 
 
 def test_a_member_alone_may_not_count_what_is_not_synced() -> None:

@@ -102,12 +102,17 @@ class Endpoints:
         peers = tuple(sorted(url for row in rows for url in row.peerURLs))
         if peers != self._peers or not self._world.disk.exists(self._path):
             self._peers = peers
-            self._keep(peers)
+            await self._keep(peers)
 
-    def _keep(self, peers: tuple[str, ...]) -> None:
-        """A proxy that cannot write goes on: it has nothing to lose but this."""
+    async def _keep(self, peers: tuple[str, ...]) -> None:
+        """Store the peer URLs for the next start; a failed write is only logged."""
+        disk = self._world.disk
+
+        def write() -> None:
+            disk.make_dirs(posixpath.dirname(self._path))
+            disk.write_atomic(self._path, msgspec.json.encode(_Kept(list(peers))))
+
         try:
-            self._world.disk.make_dirs(posixpath.dirname(self._path))
-            self._world.disk.write_atomic(self._path, msgspec.json.encode(_Kept(list(peers))))
+            await disk.offload(write)
         except OSError as problem:
             self._world.probe.log("warn", "proxy failed to write cluster file", error=str(problem))

@@ -8,7 +8,9 @@ import pytest
 import trio
 
 from tercet.core.errors import OutcomeUnknown
+from tercet.net.dial import Dialer
 from tercet.net.server.health import HealthChecks
+from tercet.net.startup.ask import ask
 from tercet.sim.cluster import Cluster
 from tercet.sim.world import SimWorld
 
@@ -16,10 +18,10 @@ HUNG_NS = 30_000_000_000  # of a sync: 15 to 45 s
 Test = Callable[[SimWorld, Cluster, str], Awaitable[None]]
 
 
-def in_cluster(test: Test) -> None:
-    """Run a test beside three members; it is told who leads."""
+def in_cluster(test: Test, size: int = 3) -> None:
+    """Run ``test`` against ``size`` members, passing it the leader's name."""
     sim = SimWorld(1, ())
-    cluster = Cluster(sim, 3)
+    cluster = Cluster(sim, size)
 
     async def main() -> None:
         cluster.start()
@@ -44,6 +46,23 @@ async def write_to_a_hung_disk(sim: SimWorld, cluster: Cluster, leader: str) -> 
 
 def complaints(sim: SimWorld, name: str) -> list[str]:
     return [line[2] for line in sim.host(name).lines if "the disk has not" in line[2]]
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_member_with_a_hung_fsync_serves_livez_and_serializable_reads(size: int) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
+        url = cluster.client_url(leader)
+        async with cluster.client("c2", (url,)) as client:
+            await client.put(b"k", b"durable")
+            await write_to_a_hung_disk(sim, cluster, leader)
+            for _ in range(10):
+                began = sim.now
+                assert (await ask(Dialer(client.world), url, "/livez")).status == 200
+                assert (await client.get(b"k", serializable=True)).kvs[0].value == b"durable"
+                assert sim.now - began < 0.5
+                await sim.sleep(1)
+
+    in_cluster(test, size)
 
 
 def test_a_leader_whose_disk_hangs_gives_way_and_serves_again_afterwards() -> None:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
+
+import pytest
 
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.threads import DiskThreads
@@ -33,3 +37,20 @@ def test_a_reader_that_was_killed_does_not_make_the_file_grow_for_ever(tmp_path:
         reader.kill()
     assert write(20) <= before + 200_000
     backend.close()
+
+
+async def test_defragment_makes_no_fsync_on_the_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend = RealBackend(str(tmp_path / "backend"), DiskThreads(1))
+    threads: list[int] = []
+    fsync = os.fsync
+
+    def record(descriptor: int) -> None:
+        threads.append(threading.get_ident())
+        fsync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", record)
+    await backend.defragment()
+    backend.close()
+    assert threads and threading.get_ident() not in threads

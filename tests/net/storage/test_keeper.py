@@ -417,6 +417,24 @@ async def refused(world: World, recovered: Recovered, meta: Meta) -> str:
     return str(raised.value)
 
 
+def test_a_discarded_snapshot_is_deleted_unless_the_next_one_has_taken_its_name() -> None:
+    async def body(world: World) -> None:
+        member = await Opened.open(world)
+        keeper, path = member.keeper, "/data/member/backend.new"
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keeper.run)
+            keeper.discard(await keeper.receive())
+            second = await keeper.receive()
+            await world.clock.sleep(1)
+            assert world.disk.exists(path)
+            keeper.discard(second)
+            await world.clock.sleep(1)
+            assert not world.disk.exists(path)
+            nursery.cancel_scope.cancel()
+
+    run_in_world(body)
+
+
 def test_a_log_that_does_not_go_with_the_backend_is_corruption() -> None:
     configuration = SnapshotMeta(20, TERM, (0xA1,))
     meta = Meta(20, TERM, 5, -1, configuration, 10, TERM)

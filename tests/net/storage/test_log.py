@@ -153,14 +153,14 @@ async def test_a_refused_write_stops_the_log_and_loses_nothing(world: World, fol
 
 
 class _FullFile(RealFile):
-    """A file whose disk is full from the second sync on."""
+    """A file whose disk is full after the segment header and one record."""
 
     __slots__ = ()
     syncs = 0
 
     async def persist(self, offset: int, data: bytes) -> None:
         _FullFile.syncs += 1
-        if _FullFile.syncs > 1:
+        if _FullFile.syncs > 2:
             raise OSError(errno.ENOSPC, "No space left on device")
         await super().persist(offset, data)
 
@@ -213,7 +213,7 @@ def test_a_power_cut_during_an_append_loses_at_most_that_append(mode: str) -> No
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(storage.append, HardState(1, 1, 1), entries(start, 2, size=size, term=2))
                 while not any(inode.dirty for inode in port._disk.files.values()):
-                    await trio.lowlevel.checkpoint()
+                    await world.clock.sleep(1e-5)
                 port._disk.power_cut(mode)
                 nursery.cancel_scope.cancel()
             storage.close()

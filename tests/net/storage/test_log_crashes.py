@@ -124,8 +124,9 @@ def test_what_a_killed_program_left_in_the_page_cache_is_durable_once_it_has_bee
         sim.start("n", life.append_all)
         await sim.sleep(0.001)
         while not any(name.endswith(".wal") for name in sim.host("n").disk.files):
-            await sim.sleep(0.1)
-        await sim.sleep(0.01)
+            await sim.sleep(0.01)
+        while not any(file.dirty for file in sim.host("n").disk.files.values()):
+            await sim.sleep(0.01)
         sim.kill("n")
         sim.host("n").disk.slow_factor = 1
         await sim.start("n", life.open_only).done.wait()
@@ -261,7 +262,7 @@ def test_a_vote_outlives_the_segments_that_are_let_go() -> None:
     async def let_go(world: World) -> None:
         storage, found = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
         life.recovered = found
-        storage.release(found.entries[-1].index)
+        await storage.release(found.entries[-1].index)
         storage.close()
 
     def kill(*_: object) -> None:
