@@ -4,7 +4,7 @@ One number covers the whole data directory. It is recorded in every part that ca
 ``member/format``, each WAL segment (``--wal-dir``), the backend's meta row (which is also part of a snapshot
 sent to a member), and snapshot files. A build reads only its own format.
 
-The format says how bytes are laid out; ``core.apply_version`` says what entries do.
+The format version covers the layout of bytes. ``core.apply_version`` covers what entries do.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ["DATA_FORMAT", "UNVERSIONED", "UnsupportedFormat", "check_format"]
 
 DATA_FORMAT: Final = 2
 #: The format of development builds that had no apply version. They disagree on what entries do, and their
-#: logs do not say which build wrote them, so such a log cannot be replayed safely.
+#: logs do not record which build wrote them, so such a log cannot be replayed safely.
 UNVERSIONED: Final = 1
 
 

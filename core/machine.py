@@ -1,8 +1,8 @@
 """The replicated state machine: everything members agree about, moved on by one log entry at a time.
 
 ``apply(entry)`` is a function of the state and the entry alone: no clock, no chance, nothing that differs
-from member to member, so after the same index every member answers and hashes alike. A request that
-fails becomes the ``error`` of its ``Outcome``. An entry that this build does not understand raises
+from member to member, so after the same index every member has the same results and state. A request
+that fails becomes the ``error`` of its ``Outcome``. An entry that this build does not understand raises
 ``CannotApply`` instead, because other members may apply it (``core.apply_version``).
 
 An entry that takes long is applied in steps (``begin``), so that a member that deletes a million keys does

@@ -240,5 +240,5 @@ def unimplemented(service: str, method: str) -> RpcRejected:
 
 
 def unknown_request(detail: str) -> RpcRejected:
-    """The answer to a request whose meaning is not known."""
+    """Return the UNIMPLEMENTED error for a request of an unknown kind."""
     return RpcRejected(Status.UNIMPLEMENTED, f"etcdserver: {detail}")

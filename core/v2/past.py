@@ -1,7 +1,7 @@
 """The last changes of API 2 on a disk, many in a row: a row costs more than what it holds.
 
-A row has events in order, and the index of the last of them as its key. It goes when they are all too old to
-be asked for.
+A row has events in order, and the index of the last of them as its key. It is deleted once all of them
+are older than the history that a watch can request.
 """
 
 from __future__ import annotations

@@ -34,8 +34,8 @@ SEGMENT_BYTES = 64 << 20
 
 _MAGIC = b"TERCETWL"
 #: magic, format version, crc of the log so far, cluster, member, sequence, first index, capacity, nonce
-#: Every format keeps the first two fields, the size and the checksum, so that a build can tell another format
-#: from a damaged header.
+#: Every format keeps the first two fields, the size and the checksum, so that a build can distinguish another
+#: format from a damaged header.
 _HEADER = struct.Struct("<8sIIQQQQQQ")
 _CRC = struct.Struct("<I")
 

@@ -8,7 +8,8 @@ import os
 import time
 from typing import TYPE_CHECKING
 
-from tercet.core.errors import TercetError
+from tercet.core.data_format import UnsupportedFormat
+from tercet.core.errors import CannotApply, TercetError
 from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -157,7 +158,7 @@ async def _restore(path: str, options: RestoreOptions, places: dict[str, str]) -
         _log("restoring snapshot", **places)
     try:
         await make(world(), path, options)
-    except RestoreRefused as refused:
+    except (RestoreRefused, UnsupportedFormat, CannotApply) as refused:
         raise Failure(ERROR, str(refused)) from None
     except DamagedDatabase:
         raise Failure(ERROR, "invalid database") from None

@@ -1,4 +1,7 @@
-"""``pytest --rewrite`` writes what a transcript prints now in place of what it printed before."""
+"""``pytest --rewrite`` writes what a transcript prints now in place of what it printed before.
+
+It also records the log of a new apply version (``test_recorded_logs``).
+"""
 
 from __future__ import annotations
 
@@ -6,4 +9,4 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite", action="store_true", help="rewrite the transcripts with today's output")
+    parser.addoption("--rewrite", action="store_true", help="rewrite transcripts; record missing logs")

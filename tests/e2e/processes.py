@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import ssl
@@ -126,9 +127,16 @@ class Member:
         return bool(found) and found["health"] == "true"
 
     def knows_version(self) -> bool:
-        """Whether a new cluster has written what it writes on its own: only requests fill the log now."""
+        """Return whether the member has applied the cluster's etcd version."""
         found = self.http("/version")
         return bool(found) and found["etcdcluster"] != "not_decided"
+
+    def apply_versions(self) -> tuple[int, ...]:
+        """Return the active and the newest supported apply version; (0, 0) for etcd, which has neither."""
+        url = f"{'http' if self.tls is None else 'https'}://{self.endpoint}/metrics"
+        with urllib.request.urlopen(url, timeout=PATIENCE, context=self.tls) as response:
+            found = re.findall(rb"^tercet_apply_version(_supported_max)? (\d+)", response.read(), re.M)
+        return tuple(int(value) for _, value in sorted(found)) or (0, 0)
 
     def status(self) -> dict[str, Any]:
         found = self.http("/v3/maintenance/status", {})
@@ -172,6 +180,8 @@ class Cluster:
             member.start()
         try:
             self.wait_healthy()
+            for member in self.members:  # after this, only requests add entries to the log
+                wait_until("the apply version is active", lambda m=member: len(set(m.apply_versions())) == 1)
         except BaseException:
             self.end()
             raise

@@ -1,4 +1,4 @@
-"""The last changes of API 2 as rows: how many are written, and when they are deleted."""
+"""The v2 event history as rows: how many are written, and when they are deleted."""
 
 from __future__ import annotations
 

@@ -1,0 +1,159 @@
+"""Members and offline commands reject stored data of another format version without modifying it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import pytest
+import trio
+
+from tercet.core.apply_version import SUPPORTED
+from tercet.core.data_format import DATA_FORMAT, UnsupportedFormat
+from tercet.core.durable import META_BUCKET, META_KEY, decode_meta
+from tercet.core.etcd.schema import VERSIONS, EtcdState, encode_state
+from tercet.core.etcd.snapshot import Export, Import
+from tercet.core.wal import HEADER_BYTES
+from tercet.core.wal import format as wal_format
+from tercet.net.config import MemberConfig
+from tercet.net.ctl.etcdutl_table import ETCDUTL
+from tercet.net.ctl.own_database import as_snapshot
+from tercet.net.ctl.run import run_program
+from tercet.net.ctl.v2.run import run_api_2
+from tercet.net.member import run_member
+from tercet.net.real.backend import RealBackend
+from tercet.net.real.member_world import member_world
+from tercet.net.real.threads import DiskThreads
+
+NEWER = DATA_FORMAT + 1
+ANY_PORT = ("http://127.0.0.1:0",)
+
+
+def start_and_stop(folder: Path) -> None:
+    """Run a member on ``folder/data`` with its WAL in ``folder/wal`` until its first backend commit."""
+    config = MemberConfig(
+        data_dir=str(folder / "data"), wal_dir=str(folder / "wal"), log_level="error",
+        listen_client_urls=ANY_PORT, listen_peer_urls=ANY_PORT, wal_segment_bytes=1 << 16,
+        max_apply_version=1,  # a newer one can only come from the data
+    )  # fmt: skip
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            running = await nursery.start(run_member, member_world(config, {}), config)
+            committed = trio.Event()
+            running.node.keeper.on_commit.append(committed.set)
+            await committed.wait()
+            nursery.cancel_scope.cancel()
+
+    try:
+        trio.run(main)
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+
+
+def contents(folder: Path) -> dict[Path, bytes | None]:
+    """Return every file and directory, except for LMDB's lock file, which holds no data."""
+    paths = (path for path in folder.rglob("*") if path.name != "backend-lock")
+    return {path: path.read_bytes() if path.is_file() else None for path in paths}
+
+
+def newer_directory(folder: Path) -> str:
+    (folder / "data/member/format").write_text(f"{NEWER}\n")
+    return f"the data directory {folder}/data has format version {NEWER}, but this build supports only"
+
+
+def garbled_version(folder: Path) -> str:
+    (folder / "data/member/format").write_bytes(b"two")
+    return "has format version 'two'"
+
+
+def unversioned_directory(folder: Path) -> str:
+    (folder / "data/member/format").unlink()
+    return "save a snapshot with the build that wrote it"
+
+
+def newer_wal(folder: Path) -> str:
+    [segment] = (folder / "wal").glob("*.wal")
+    with segment.open("r+b") as file, pytest.MonkeyPatch.context() as patch:
+        header = wal_format.decode_header(segment.name, file.read(HEADER_BYTES))
+        patch.setattr(wal_format, "DATA_FORMAT", NEWER)
+        file.seek(0)
+        file.write(wal_format.encode_header(header))
+    return f"WAL segment {segment} has format version {NEWER}"
+
+
+@pytest.mark.parametrize("change", [newer_directory, garbled_version, unversioned_directory, newer_wal])
+def test_directory_of_another_format_is_rejected_and_not_modified(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], change: Callable[[Path], str]
+) -> None:
+    start_and_stop(tmp_path)
+    message = change(tmp_path)
+    before = contents(tmp_path)
+    with pytest.raises(UnsupportedFormat) as raised:
+        start_and_stop(tmp_path)
+    assert message in str(raised.value)
+    data, target = str(tmp_path / "data"), str(tmp_path / "target")
+    source = ["--data-dir", data, "--wal-dir", str(tmp_path / "wal")]
+    assert run_api_2(["backup", *source, "--backup-dir", target], {}) != 0
+    assert message in capfd.readouterr().err
+    commands = [["defrag", *source]]
+    if change is not newer_wal:  # the others do not use the WAL
+        commands += [["hashkv", data], ["snapshot", "status", data]]
+        commands += [["snapshot", "restore", data, "--data-dir", target]]
+    for command in commands:
+        assert run_program(ETCDUTL, command, {}) == 1
+        assert message in capfd.readouterr().err
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize(("prefix", "version"), [(b"%d\n" % NEWER, NEWER), (b"", 1)])
+def test_backend_of_another_format_is_rejected_wherever_it_was_copied(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], prefix: bytes, version: int
+) -> None:
+    start_and_stop(tmp_path)
+    path = str(tmp_path / "data/member/backend")
+    backend = RealBackend(path, DiskThreads(1))
+    meta = decode_meta(backend.get(META_BUCKET, META_KEY) or b"")
+    backend.commit_now([(META_BUCKET, META_KEY, prefix + msgspec.msgpack.encode(meta))])
+    backend.close()
+    message = f"the backend has format version {version}"
+    with pytest.raises(UnsupportedFormat, match=message):
+        start_and_stop(tmp_path)
+    assert run_program(ETCDUTL, ["hashkv", path], {}) == 1
+    assert message in capfd.readouterr().err
+
+
+def restore(folder: Path, data_format: int, apply_version: int) -> int:
+    """Write a snapshot file with these versions and restore it; return the exit status."""
+    versions = [(b"applyVersion", b"%d" % apply_version), (b"formatVersion", b"%d" % data_format)]
+    export = Export(list((dict(encode_state(EtcdState(), tuple)) | {VERSIONS: lambda: versions}).items()))
+    list(export.measure())
+    (folder / "snapshot.db").write_bytes(b"".join(export.chunks(1 << 20)))
+    target = ["--data-dir", str(folder / "data"), "--wal-dir", str(folder / "wal")]
+    return run_program(ETCDUTL, ["snapshot", "restore", str(folder / "snapshot.db"), *target], {})
+
+
+@pytest.mark.parametrize(
+    ("data_format", "apply_version", "message"),
+    [
+        (NEWER, 1, f"the snapshot has format version {NEWER}"),
+        (DATA_FORMAT, SUPPORTED.stop, f"the snapshot requires apply version {SUPPORTED.stop}"),
+    ],
+)
+def test_snapshot_of_a_newer_build_is_not_restored(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], data_format: int, apply_version: int, message: str
+) -> None:
+    assert restore(tmp_path, data_format, apply_version) == 1
+    assert message in capfd.readouterr().err
+    assert [path.name for path in tmp_path.iterdir()] == ["snapshot.db"]
+
+
+def test_restore_writes_the_format_and_keeps_the_apply_version(tmp_path: Path) -> None:
+    assert restore(tmp_path, DATA_FORMAT, SUPPORTED[-1]) == 0
+    assert (tmp_path / "data/member/format").read_text() == f"{DATA_FORMAT}\n"
+    start_and_stop(tmp_path)
+    with as_snapshot(str(tmp_path / "data")) as path:
+        data = Path(path).read_bytes()
+    saved = Import(lambda offset, length: data[offset : offset + length], len(data))
+    assert saved.state().apply_version == SUPPORTED[-1]

@@ -1,0 +1,173 @@
+"""Simulated clusters whose members support different apply versions.
+
+All members share one process. The tests therefore add a version to this build, and model an older member with
+``max_apply_version`` or by removing that version again. tests/e2e/test_rolling_upgrade.py runs a real older
+build.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from tercet.core import apply_version
+from tercet.core.errors import CannotApply
+from tercet.core.machine import Command, Outcome
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client import Client
+from tercet.sim.agreement import Agreement
+from tercet.sim.cluster import Cluster
+from tercet.sim.operator import ask
+from tercet.sim.world import SimWorld
+
+OLD = apply_version.SUPPORTED[-1]
+NEW = OLD + 1
+
+
+class Upgrade:
+    """Three members that announce versions up to ``OLD``."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, **options: object) -> None:
+        self._monkeypatch = monkeypatch
+        self.use_build(NEW)
+        self.sim = SimWorld(3)
+        settings = {"max_apply_version": OLD, "strict_reconfig_check": False, **options}
+        self.cluster = Cluster(self.sim, 3, options=settings)
+
+    def use_build(self, newest: int) -> None:
+        self._monkeypatch.setattr(apply_version, "SUPPORTED", range(apply_version.INITIAL, newest + 1))
+
+    def run(self, body: Callable[[Client], Awaitable[None]]) -> None:
+        async def main() -> None:
+            self.cluster.start()
+            self.sim.adopt("app")
+            async with self.cluster.client("app") as client:
+                assert await self.settled_versions() == {OLD}
+                await body(client)
+
+        self.sim.run(main)
+
+    def restart(self, name: str, limit: int = 0) -> None:
+        if self.sim.running(name):
+            self.sim.kill(name)
+        self.cluster.options_of[name] = {"max_apply_version": limit}
+        self.cluster.start_one(name)
+
+    async def settled_versions(self) -> set[int]:
+        """Leave time for an election and several polls; return the versions of the running members."""
+        await self.sim.sleep(6.0)
+        nodes = self.cluster.nodes
+        return {nodes[name].machine.apply_version.active for name in nodes if self.sim.running(name)}
+
+    async def upgrade_all(self) -> None:
+        for name in self.cluster.names:
+            self.restart(name)
+        assert await self.settled_versions() == {NEW}
+
+    def logged(self, message: str) -> list[dict[str, object]]:
+        lines = (line for name in self.cluster.names for line in self.sim.host(name).lines)
+        return [dict(fields) for _, _, text, fields in lines if text == message]
+
+    def stop_reason(self, name: str) -> str:
+        [(_, stopped, error)] = self.sim.failures
+        assert stopped == name and isinstance(error, CannotApply)
+        return str(error)
+
+
+def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: pytest.MonkeyPatch) -> None:
+    upgrade = Upgrade(monkeypatch)
+
+    async def body(client: Client) -> None:
+        request = rpc.MemberAddRequest(peerURLs=["http://n4:2380"], isLearner=True)
+        learner = (await ask(client, "Cluster/MemberAdd", request)).member.ID
+        upgrade.cluster.join("n4", upgrade.cluster.names)
+        for name in ("n1", "n2", "n3"):
+            upgrade.restart(name)
+            assert await upgrade.settled_versions() == {OLD}
+        waiting = upgrade.logged("waiting for members to support the next apply version")
+        blocker = f"{learner:x}: {apply_version.describe(range(1, NEW))}"
+        assert [blocker] in [one["members"] for one in waiting]
+        upgrade.restart("n4")
+        assert await upgrade.settled_versions() == {NEW}
+        assert Agreement(upgrade.cluster).problem() == ""
+
+    upgrade.run(body)
+    assert upgrade.sim.failures == []
+    assert [one["apply_version"] for one in upgrade.logged("apply version is active")].count(NEW) == 4
+
+
+def test_stopped_member_blocks_the_activation_and_can_be_rolled_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    upgrade = Upgrade(monkeypatch)
+
+    async def body(client: Client) -> None:
+        upgrade.restart("n1")
+        await upgrade.settled_versions()
+        upgrade.sim.kill("n1")
+        upgrade.restart("n2")
+        upgrade.restart("n3")
+        assert await upgrade.settled_versions() == {OLD}
+        upgrade.restart("n1", OLD)
+        assert await upgrade.settled_versions() == {OLD}
+
+    upgrade.run(body)
+    assert upgrade.sim.failures == []
+
+
+def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch: pytest.MonkeyPatch) -> None:
+    upgrade = Upgrade(monkeypatch)
+    monkeypatch.setitem(apply_version.INTRODUCED_IN, Command.DOWNGRADE, NEW)
+
+    async def body(client: Client) -> None:
+        node = upgrade.cluster.nodes["n1"]
+        before = node.commit_index
+        results: list[Outcome | RpcError] = []
+        node.propose(Command.DOWNGRADE, b"", results.append)
+        with pytest.raises(RpcError, match=f"requires apply version {NEW}") as raised:
+            await node.propose_and_wait(Command.DOWNGRADE, b"")
+        assert results == [raised.value] and node.commit_index == before
+
+    upgrade.run(body)
+
+
+def test_rollback_after_the_activation_stops_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
+    upgrade = Upgrade(monkeypatch)
+
+    async def body(client: Client) -> None:
+        await upgrade.upgrade_all()
+        serving = upgrade.cluster.nodes["n3"]
+        upgrade.use_build(OLD)
+        upgrade.restart("n3")
+        await upgrade.settled_versions()
+        assert upgrade.cluster.nodes["n3"] is serving, "the older build must not get as far as serving"
+        upgrade.use_build(NEW)
+        upgrade.restart("n3")
+        assert await upgrade.settled_versions() == {NEW} and upgrade.sim.running("n3")
+
+    upgrade.run(body)
+    assert f"the cluster's state requires apply version {NEW}" in upgrade.stop_reason("n3")
+
+
+@pytest.mark.parametrize(("snapshot_count", "source"), [(10_000, "log"), (10, "state")])
+def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
+    monkeypatch: pytest.MonkeyPatch, snapshot_count: int, source: str
+) -> None:
+    upgrade = Upgrade(monkeypatch, snapshot_count=snapshot_count, snapshot_catchup_entries=2)
+
+    async def body(client: Client) -> None:
+        await upgrade.upgrade_all()
+        for number in range(30):
+            await client.put(b"key", b"%d" % number)
+        await ask(client, "Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n4:2380"]))
+        upgrade.use_build(OLD)
+        upgrade.cluster.join("n4", upgrade.cluster.names)
+        await upgrade.settled_versions()
+        assert upgrade.cluster.nodes["n4"].machine.revision == 1, "no write after the activation is applied"
+        upgrade.use_build(NEW)
+        upgrade.restart("n4")
+        assert await upgrade.settled_versions() == {NEW}
+        assert Agreement(upgrade.cluster).problem() == ""
+
+    upgrade.run(body)
+    assert f"the cluster's {source} requires apply version {NEW}" in upgrade.stop_reason("n4")
