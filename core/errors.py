@@ -46,7 +46,7 @@ class OutcomeUnknown(TercetError):
 
 
 class CannotApply(TercetError):
-    """The log asks for what this member's code cannot do; the node must stop, and lacks nothing but code."""
+    """This member lacks the code or the resources to apply an entry. It must stop; its data is intact."""
 
 
 class Corruption(TercetError):

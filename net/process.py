@@ -35,7 +35,7 @@ from .proxies.v2.server import run_proxy, starts_as_proxy
 from .real.descriptors import raise_open_files_limit
 from .real.member_world import member_world
 from .real.standstill import watch_standstill
-from .real.watchdog import watch_calls
+from .real.stuck_calls import log_stuck_calls
 from .real.world import RealProbe
 from .server.console.recording import Player
 from .startup.meeting import ClusterFull
@@ -132,7 +132,7 @@ def _run(
     for warning in startup.warnings:
         world.probe.log("warn", warning)
     try:
-        with watch_calls() if config.machines else nullcontext():
+        with log_stuck_calls(world.probe) if config.machines else nullcontext():
             return trio.run(_serve, world, config, player, strict_exception_groups=True)
     except KeyboardInterrupt:
         return 130

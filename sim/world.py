@@ -22,6 +22,7 @@ from .computer import Computer
 from .disk_port import DiskPort
 from .engine import Engine
 from .host import CURRENT_PROCESS, Host, Process
+from .machines.runaway import abort_runaway_calls
 from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
 from .rng import SimRng
@@ -135,7 +136,8 @@ class SimWorld:
 
     def run(self, main: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run ``await main(*args)`` in this world; when it returns, all programs are cancelled."""
-        result: T = self.engine.run(self._main, main, args)
+        with abort_runaway_calls():
+            result: T = self.engine.run(self._main, main, args)
         return result
 
     async def _main(self, main: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> T:

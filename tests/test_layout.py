@@ -27,7 +27,7 @@ NOT_DRIVERS = {
     "net/real/refused.py",
     "net/real/threads.py",
     "net/real/standstill.py",
-    "net/real/watchdog.py",
+    "net/real/stuck_calls.py",
     "net/tls/authority.py",
     "net/tls/chain.py",
     "net/tls/commands.py",

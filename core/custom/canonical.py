@@ -7,12 +7,12 @@ code store that attribute and members with the old code do not.
 
 from __future__ import annotations
 
-from dataclasses import fields, is_dataclass
 from typing import Any, Final
 
 import msgspec
 
 from .codec import Codec, type_parts
+from .sets import field_names
 
 __all__ = ["CanonicalForm"]
 
@@ -57,9 +57,6 @@ def _expanded(value: Any) -> Any:
         return [_expanded(item) for item in value.items()]
     if isinstance(value, set | frozenset):
         return sorted(_pack(_expanded(one)) for one in value)
-    if isinstance(value, msgspec.Struct):
-        return _expanded(msgspec.structs.astuple(value))
-    declared = fields(value) if is_dataclass(value) else getattr(value, "__attrs_attrs__", ())
-    if declared:
-        return [_expanded(getattr(value, field.name)) for field in declared]
+    if (names := field_names(value)) is not None:
+        return [_expanded(getattr(value, name)) for name in names]
     return None if value is msgspec.UNSET else value

@@ -1,7 +1,7 @@
-"""Values of declared types as bytes, the same bytes on every member.
+"""Encode values of declared types to the same bytes on every member.
 
-A set has an order of its own in every process, so what may hold one is written sorted. Everything else keeps
-the order that it has: a dict is read back as it was.
+Sets are encoded in sorted order wherever they occur, whatever the declared type says, and are decoded as
+sorted sets (``sets``). Lists and dicts keep their order.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as types
 
-__all__ = ["Codec", "has_sets", "is_frozen", "json_writer", "refuse_keys", "type_parts"]
+from .sets import with_sorted_sets
+
+__all__ = ["Codec", "classes_in", "is_frozen", "json_writer", "refuse_keys", "sorting_sets", "type_parts"]
 
 _PLAIN: Final = (
     types.NoneType, types.BoolType, types.IntType, types.FloatType, types.StrType, types.BytesType,
@@ -23,28 +25,29 @@ _NO_JSON_KEYS: Final = (
     types.TupleType, types.VarTupleType, types.NamedTupleType, types.FrozenSetType, types.StructType,
     types.DataclassType, types.BoolType,
 )  # fmt: skip
-_ENCODERS: Final = (msgspec.msgpack.Encoder(), msgspec.msgpack.Encoder(order="deterministic"))
+_MSGPACK: Final = msgspec.msgpack.Encoder()
 
 
 class Codec:
     """Writes and reads the values of one type. Raises ``TypeError`` for a type that nobody can write."""
 
-    __slots__ = ("_encode", "decode", "frozen", "kind", "plain")
+    __slots__ = ("_validate", "decode", "frozen", "kind", "plain")
 
     def __init__(self, kind: Any) -> None:
-        #: Reads a value that ``encode`` wrote.
-        self.decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kind).decode
+        self._validate = msgspec.msgpack.Decoder(kind).decode
+        #: Decodes what ``encode`` returned.
+        self.decode: Callable[[bytes], Any] = sorting_sets(self._validate, kind)
         #: The type itself, where a value of exactly this type is read as it was written; else None.
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
-        self._encode = _ENCODERS[has_sets(kind)].encode
         self.frozen = is_frozen(kind)  # a value cannot change but by being replaced
         self.kind = kind
 
     def encode(self, value: Any) -> bytes:
-        """Write a value; raises ``TypeError``, ``OverflowError`` or msgspec's ``ValidationError``."""
-        data = self._encode(value)
-        if type(value) is not self.plain:
-            self.decode(data)  # what is no value of this type is refused now, not when it is read
+        """Encode a value; raise ``TypeError``, ``ValueError`` or ``OverflowError`` if it does not fit."""
+        if type(value) is self.plain:
+            return _MSGPACK.encode(value)
+        data = _MSGPACK.encode(with_sorted_sets(value))
+        self._validate(data)  # reject a value of the wrong type now, not when it is read
         return data
 
 
@@ -58,22 +61,29 @@ def refuse_keys(kind: Any) -> None:
 def json_writer(kind: Any) -> Callable[[Any], bytes]:
     """What writes answers of this type as JSON; raises ``TypeError`` as ``refuse_keys``."""
     refuse_keys(kind)
-    return (_SORTED_JSON if has_sets(kind) else _JSON).encode
+    return lambda value: _JSON.encode(with_sorted_sets(value))
 
 
 def _as_dict(value: Any) -> Any:
     if hasattr(value, "keys"):  # a large dict of the state, see ``table``
-        return dict(value)
+        return with_sorted_sets(dict(value))
     raise TypeError(f"a {type(value).__name__} cannot be sent to a client")
 
 
 _JSON: Final = msgspec.json.Encoder(enc_hook=_as_dict)
-_SORTED_JSON: Final = msgspec.json.Encoder(enc_hook=_as_dict, order="deterministic")
 
 
-def has_sets(kind: Any) -> bool:
-    """Whether a value of this type may hold a set."""
-    return any(isinstance(one, types.SetType | types.FrozenSetType) for one in type_parts(kind))
+def sorting_sets(decode: Callable[[Any], Any], kind: Any) -> Callable[[Any], Any]:
+    """Wrap a decoder of ``kind`` so that it returns sorted sets, if the type has any."""
+    if any(isinstance(one, types.SetType | types.FrozenSetType) for one in type_parts(kind)):
+        return lambda data: with_sorted_sets(decode(data))
+    return decode
+
+
+def classes_in(kind: Any) -> list[type]:
+    """Return the Structs, dataclasses, enums and other user-defined classes that a type is made of."""
+    found = (getattr(one, "cls", None) for one in type_parts(kind))
+    return [one for one in found if isinstance(one, type)]
 
 
 def is_frozen(kind: Any) -> bool:

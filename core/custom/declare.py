@@ -26,6 +26,8 @@ from inspect import get_annotations, isasyncgenfunction, iscoroutinefunction, is
 from types import MethodType
 from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
+from .sets import with_sorted_sets
+
 __all__ = ["Field", "Method", "StateMachine", "command", "query"]
 
 P = ParamSpec("P")
@@ -141,7 +143,7 @@ class Field:
         if machine is None:
             return self.default
         state = machine._state
-        value = deepcopy(self.default) if state is None else state.load(self.name)
+        value = with_sorted_sets(deepcopy(self.default)) if state is None else state.load(self.name)
         machine.__dict__[self.name] = value
         return value
 
@@ -157,7 +159,8 @@ class StateMachine:
     Annotated fields are the state, with the value that they begin with; a dict, list or set begins empty.
     A ``dict`` may be as large as memory allows: only the entries that a command touches are written.
     Everything else is written whole when it has changed. Types are those of msgspec: numbers (integers of 64
-    bits), text, bytes, dates, lists, sets, dataclasses, ``msgspec.Struct`` and so on.
+    bits), text, bytes, dates, lists, sets, dataclasses, ``msgspec.Struct`` and so on. A set that is read from
+    a field or an argument iterates in sorted order, and ``pop`` removes its smallest element.
 
     Example::
 

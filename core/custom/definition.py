@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from functools import lru_cache
 from inspect import Parameter, cleandoc, signature
 from typing import Any, Final, NamedTuple, cast, get_args, get_origin, get_type_hints
@@ -12,10 +12,13 @@ import msgspec
 from msgspec.structs import asdict, astuple
 
 from ..rpc_errors import RpcRejected, Status
+from .call_graph import CallGraph
 from .code import codes_of
-from .codec import Codec, json_writer, refuse_keys
+from .codec import Codec, classes_in, json_writer, refuse_keys, sorting_sets
 from .declare import Field, Method, StateMachine
+from .depth import limit_depth
 from .outside import refuse_outside
+from .source_lint import lint_source
 
 __all__ = ["Definition", "Function", "Scalar", "definition_of"]
 
@@ -27,9 +30,15 @@ _BRACKETS: Final = re.compile(r'(?:[^"\[\]{}]++|"(?:[^"\\]++|\\.)*+"?)*+([\[{]*)
 
 
 class Function:
-    """A method as it is called with JSON: a list of arguments, or an object of them by name."""
+    """A method that is called with JSON: a list of arguments, or an object of them by name.
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    Args:
+        records: the classes in the types of the fields of ``machine``.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], machine: type[StateMachine], records: Iterable[type]
+    ) -> None:
         self.function = function
         hints = _hints(function, function.__qualname__)
         names = list(signature(function).parameters.values())[1:]
@@ -45,6 +54,9 @@ class Function:
         self._by_name = _reader(function, fields, array_like=False)
         self.result = hints.get("return", Any)
         self._write = _writer(function, self.result)
+        given = [one for _, kind, *_ in fields for one in classes_in(kind)]
+        self.graph = CallGraph(machine, function, [*records, *given])
+        self.run = limit_depth(self.graph)
         shown = ", ".join(str(one.replace(annotation=_Shown(hints.get(one.name, Any)))) for one in names)
         self.signature = f"({shown})" + (f" -> {_Shown(self.result)!r}" if "return" in hints else "")
 
@@ -52,8 +64,8 @@ class Function:
         """Call the method; its answer as JSON. Raises what it raises, and as ``read``."""
         given = self.read(arguments)
         if self._by_position:
-            return self._write(self.function(machine, *astuple(given)))
-        return self._write(self.function(machine, **asdict(given)))
+            return self._write(self.run(machine, *astuple(given)))
+        return self._write(self.run(machine, **asdict(given)))
 
     def read(self, arguments: str) -> msgspec.Struct:
         """The arguments as fields; raises ``RpcError`` with what is wrong."""
@@ -105,6 +117,7 @@ class Definition:
         self.tables: dict[str, Codec] = {}
         self.methods: dict[str, Method[..., Any]] = {}
         self._functions: dict[tuple[str, int], Function] = {}
+        self._records: list[type] = []
         hints = _hints(machine, machine.__name__)
         members = {name: value for base in reversed(machine.__mro__) for name, value in vars(base).items()}
         for name, value in members.items():
@@ -112,6 +125,21 @@ class Definition:
                 self.methods[name] = value
             elif isinstance(value, Field):
                 self._add_field(name, hints[name], value.default)
+                self._records += classes_in(hints[name])
+        self._upgrade_graph = CallGraph(machine, machine.upgrade, self._records)
+        #: ``StateMachine.upgrade`` as a function of the instance and the version.
+        self.upgrade = limit_depth(self._upgrade_graph)
+
+    def lint(self) -> None:
+        """Raise ``TypeError`` if a method visibly depends on anything but its arguments and the fields."""
+        graphs = [(self._upgrade_graph, True)]
+        for name, method in self.methods.items():
+            for version in (self.version, *(until - 1 for until in method.earlier)):
+                graphs.append((self.function(name, version).graph, not method.is_query))
+        for graph, replicated in graphs:
+            for function in graph.functions:
+                refuse_outside(function)
+            lint_source(graph, replicated=replicated)
 
     def _add_field(self, name: str, kind: Any, default: Any) -> None:
         where = f"{self.machine.__name__}.{name}"
@@ -134,7 +162,7 @@ class Definition:
         if found is None:
             one = self.methods[method]
             later = [until for until in one.earlier if version < until]
-            found = Function(one.earlier[min(later)] if later else one.function)
+            found = Function(one.earlier[min(later)] if later else one.function, self.machine, self._records)
             self._functions[method, version] = found
         return found
 
@@ -169,11 +197,7 @@ def _checked(machine: Any) -> Definition:
             " in value: int = 0"
         )
     definition = Definition(machine)
-    for name, method in definition.methods.items():
-        definition.function(name, definition.version)
-        for function in (method.function, *method.earlier.values()):
-            refuse_outside(function)
-    refuse_outside(machine.upgrade)
+    definition.lint()
     return definition
 
 
@@ -192,7 +216,7 @@ def _reader(function: Callable[..., Any], fields: list[Any], *, array_like: bool
         arguments = msgspec.defstruct(
             "Arguments", fields, array_like=array_like, forbid_unknown_fields=True, kw_only=True
         )
-        return msgspec.json.Decoder(arguments).decode
+        return sorting_sets(msgspec.json.Decoder(arguments).decode, arguments)
     except (TypeError, ValueError) as problem:
         raise TypeError(f"{function.__qualname__}: its arguments cannot be sent as JSON: {problem}") from None
 

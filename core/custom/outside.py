@@ -1,7 +1,8 @@
-"""What a command or query must not call, found in its code before anybody has called it.
+"""Reject functions that use a clock, randomness or I/O, by the global names in their bytecode.
 
-Only what stands in the method itself is seen, not what it calls; the simulator finds the rest
-(``sim.machines``), by doing everything again where clock, chance and hash seed are others.
+``Definition.lint`` applies this to every function in the call graph of a method. The simulator
+(``sim.machines``) finds calls that go through other modules: it replays the log with another clock, random
+state and hash seed.
 """
 
 from __future__ import annotations

@@ -3,26 +3,32 @@
 A call works on a draft. If the method returns, the rows that differ become the state; if it raises, nothing
 has happened. What is in no row does not exist: the instance is emptied after each call, so a member that was
 restarted or got a snapshot knows as much as one that has been there from the start.
+
+An exception is the result of a command only if every member gets it. If it comes from the host instead
+(memory, stack, a signal handler, a missing module), the member stops with ``CannotApply`` and applies the
+entry again after a restart. Nothing limits the running time of a command: members differ in speed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from types import FrameType
 from typing import Any, Final
 
 from msgspec.msgpack import encode
 
-from ..errors import Rejected
+from ..errors import CannotApply, Rejected
 from ..rpc_errors import RpcError, RpcRejected, Status
 from .declare import StateMachine
 from .definition import Definition, Function
-from .patience import TooLong, call_patiently, with_own_levels
 from .table import Table
 
-__all__ = ["State"]
+__all__ = ["State", "running_call"]
 
-#: What a user's method may end with; anything else is about this member, not about the call.
+#: The exceptions that may be the result of a call. Others, such as ``KeyboardInterrupt``, propagate.
 _ITS_OWN: Final = (Exception, SystemExit, GeneratorExit)
+#: Errors that one member may get and another not.
+_HOST_ERRORS: Final = (MemoryError, RecursionError, ImportError, SystemError, KeyboardInterrupt)
 
 
 class State:
@@ -59,19 +65,21 @@ class State:
             return self._tables[name]
         return field.codec.decode(self._rows.get(field.row, field.default))
 
-    @with_own_levels
     def command(self, function: Function, arguments: str, log_index: int) -> bytes:
-        """Carry out a command; its answer as JSON. Raises ``RpcError``: nothing has changed."""
+        """Apply a command and return its result as JSON.
+
+        Raises:
+            RpcError: the command failed, as on every member; the state is unchanged.
+            CannotApply: it failed because of this host; the member must stop.
+        """
         try:
-            answer = self._call(function, arguments)
+            answer = function.call(self._machine, arguments)
             changes = self._changes(log_index)
         except _ITS_OWN as problem:
-            self.forget()
-            raise _refusal(function.function, problem) from None
+            raise self._roll_back(function.function, problem, log_index) from None
         self._keep(changes, log_index)
         return answer
 
-    @with_own_levels
     def commands(
         self, function: Function, calls: Sequence[str], log_index: int
     ) -> tuple[list[bytes], dict[int, RpcError]]:
@@ -86,14 +94,13 @@ class State:
         changed: dict[bytes, bytes | None] = {}
         for arguments in calls:
             try:
-                answer = self._call(function, arguments)
+                answer = function.call(self._machine, arguments)
                 if self._tables or not self._is_plain():
                     changed |= self._write(log_index)
                 else:
                     self._plain |= machine
             except _ITS_OWN as problem:
-                self.forget()
-                errors[len(answers)] = _refusal(function.function, problem)
+                errors[len(answers)] = self._roll_back(function.function, problem, log_index)
                 answer = b""
             answers.append(answer)
         if self._plain:
@@ -127,36 +134,43 @@ class State:
             del machine[name]
         return changes
 
-    @with_own_levels
     def upgrade(self, version: int, log_index: int) -> None:
-        """Make the state that of ``version``; raises ``RpcError``: nothing has changed."""
+        """Migrate the state to ``version``; raises as ``command`` does."""
         try:
-            self._machine.upgrade(version)
+            self.definition.upgrade(self._machine, version)
             changes = self._changes(log_index)
         except _ITS_OWN as problem:
-            self.forget()
-            raise _refusal(type(self._machine).upgrade, problem) from None
+            raise self._roll_back(type(self._machine).upgrade, problem, log_index) from None
         self._keep(changes, log_index)
 
-    @with_own_levels
     def query(self, function: Function, arguments: str) -> bytes:
         """Answer a query; raises ``RpcError``."""
         try:
-            answer = self._call(function, arguments)
+            answer = function.call(self._machine, arguments)
             if self._changes(0):
                 raise TypeError("a query must not change the state: make it a command")
             return answer
         except _ITS_OWN as problem:
+            if _is_from_signal_handler(problem):
+                raise
             raise _refusal(function.function, problem) from None
         finally:
             self.forget()
 
-    def _call(self, function: Function, arguments: str) -> bytes:
-        try:
-            return function.call(self._machine, arguments)
-        except (TooLong, RecursionError):
-            name = function.function.__qualname__
-            return call_patiently(name, lambda: function.call(self._machine, arguments), self.forget)
+    def _roll_back(self, function: Callable[..., Any], problem: BaseException, log_index: int) -> RpcError:
+        """Undo a failed command and return its error; raise if other members may not get that error."""
+        self.forget()
+        cause = _host_error(problem)
+        if cause is None:
+            return _refusal(function, problem)
+        if not isinstance(cause, Exception):
+            raise cause  # the program is told to exit
+        raise CannotApply(
+            f"entry {log_index}: {function.__qualname__} of the state machine {self.definition.name} failed"
+            f" with {cause!r}{_place(function, cause)}. Other members may not get this error, so this member"
+            ' stops and applies the entry again when it restarts. See "A command that does not finish" in'
+            " docs/machines.md"
+        ) from cause
 
     def forget(self) -> None:
         """Drop the draft: what the last call did is undone."""
@@ -204,6 +218,50 @@ class State:
         for table in self._tables.values():
             if table.touched:
                 table.keep(log_index)
+
+
+_ENTRY_POINTS: Final = [one.__code__ for one in (State.command, State.commands, State.upgrade, State.query)]
+
+
+def running_call(frame: FrameType | None) -> tuple[FrameType, dict[str, Any]] | None:
+    """Find the state machine call on the stack that ends in ``frame``, for diagnostics.
+
+    Returns:
+        The frame in which the call began, and its ``machine``, ``method`` and ``log_index`` (None for a
+        query). None if the stack has no such call.
+    """
+    while frame is not None and not any(frame.f_code is code for code in _ENTRY_POINTS):
+        frame = frame.f_back
+    names = {} if frame is None else frame.f_locals
+    if frame is None or "self" not in names:
+        return None
+    method = names["function"].function.__name__ if "function" in names else "upgrade"
+    machine = names["self"].definition.name
+    return frame, {"machine": machine, "method": method, "log_index": names.get("log_index")}
+
+
+def _host_error(problem: BaseException | None) -> BaseException | None:
+    """Return the error that came from the host: ``problem``, or one that the command converted into it."""
+    while problem is not None:
+        is_system_call = isinstance(problem, OSError) and problem.errno is not None
+        if isinstance(problem, _HOST_ERRORS) or is_system_call or _is_from_signal_handler(problem):
+            break
+        problem = problem.__context__
+    return problem
+
+
+def _is_from_signal_handler(problem: BaseException) -> bool:
+    """Return whether a signal handler raised ``problem``, as ``sys.exit`` in an embedding program does.
+
+    Python runs a handler on top of the interrupted frame, and passes it that frame as an argument.
+    """
+    trace = problem.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        for value in trace.tb_next.tb_frame.f_locals.values():
+            if any(one is trace.tb_frame for one in (value[-1:] if type(value) is tuple else (value,))):
+                return True
+        trace = trace.tb_next
+    return False
 
 
 def _refusal(function: Callable[..., Any], problem: BaseException) -> RpcError:

@@ -47,6 +47,7 @@ class Table(MutableMapping[K, V]):
         self._draft: dict[K, V] = {}  # what was written, or may have been changed in place
         self._gone: dict[K, None] = {}  # of the index
         self._new: dict[K, None] = {}  # in order
+        self._stored: list[K] = []  # the keys of ``_new`` as they are decoded; set by ``changes``
         self._placed = (0, 0)  # the last entry that added something, and how much: it may do so again
         self.written = False
 
@@ -140,16 +141,33 @@ class Table(MutableMapping[K, V]):
         return self.written or bool(self._draft)
 
     def changes(self, log_index: int) -> dict[bytes, bytes | None]:
-        """The rows that the draft changes, by name; None: gone. ``log_index``: of the entry that does it."""
+        """Return the rows that the draft changes, by name; None means deleted.
+
+        Args:
+            log_index: of the entry that is being applied.
+
+        Raises:
+            TypeError: a new key would be another key after a restart, such as a UUID in ``dict[str, V]``.
+        """
         found: dict[bytes, bytes | None] = {self._index[key]: None for key in self._gone}
         for key, value in self._draft.items():
             if key not in self._new:
                 name, data = self._index[key], self._codec.encode((key, value))
+                if self._rows[name] != data and type(key) is not str:  # 1 == 1.0: keep the row's own key
+                    data = self._codec.encode((self._codec.decode(self._rows[name])[0], value))
                 if self._rows[name] != data:
                     found[name] = data
+        self._stored = []
         for number, key in enumerate(self._new, self._first(log_index)):
             name = self._prefix + _PLACE.pack(log_index, number)
-            found[name] = self._codec.encode((key, self._draft[key]))
+            data = found[name] = self._codec.encode((key, self._draft[key]))
+            stored: K = self._codec.decode(data)[0]
+            if stored != key or stored.__hash__ is None:
+                raise TypeError(
+                    f"the key {key!r} of {self._prefix[:-1].decode()} would be read back as {stored!r}:"
+                    " use a key of the declared type, or declare the type of the keys"
+                )
+            self._stored.append(stored)
         return found
 
     def _first(self, log_index: int) -> int:
@@ -157,11 +175,14 @@ class Table(MutableMapping[K, V]):
         return self._placed[1] if self._placed[0] == log_index else 0
 
     def keep(self, log_index: int) -> None:
-        """Make the draft the state; the rows are the caller's to change."""
+        """Commit the draft after ``changes``; the caller updates the rows.
+
+        The index gets the decoded keys, so that it equals the index that a restarted member builds.
+        """
         for key in self._gone:
             del self._index[key]
         first = self._first(log_index)
-        for number, key in enumerate(self._new, first):
+        for number, key in enumerate(self._stored, first):
             self._index[key] = self._prefix + _PLACE.pack(log_index, number)
         self._placed = log_index, first + len(self._new)
         self.forget()
@@ -171,4 +192,5 @@ class Table(MutableMapping[K, V]):
         self._draft.clear()
         self._gone.clear()
         self._new.clear()
+        self._stored.clear()
         self.written = False

@@ -25,7 +25,7 @@ from ..member import Running, run_member
 from ..programs import command
 from ..proxies.v2.server import starts_as_proxy
 from ..real.member_world import member_world
-from ..real.watchdog import watch_calls
+from ..real.stuck_calls import log_stuck_calls
 from ..startup.machine_files import find_machines
 from ..startup.way_out import describe, way_out
 from ..tasks import beside
@@ -94,7 +94,7 @@ async def member(
     Raises:
         MemberStopped: It could not start, had to stop, or was removed from the cluster.
         ValueError: A flag is wrong, or two contradict each other.
-        RuntimeError: This is no program on Trio, or ``machines`` are to run outside of its main thread.
+        RuntimeError: The caller does not run on Trio.
     """
     if not trio.lowlevel.in_trio_run():
         raise RuntimeError("a member runs in programs on Trio: start `tercet` beside this one, and connect")
@@ -102,7 +102,7 @@ async def member(
         raise ValueError(f"need a timeout > 0 seconds, got {timeout}")
     here = CURRENT_WORLD.get(None)
     own = _open({"name": name, "log_level": "warn", **flags}, tuple(map(definition_of, machines)), here)
-    with watch_calls() if own.config.machines and here is None else nullcontext():
+    with log_stuck_calls(own.world.probe) if own.config.machines and here is None else nullcontext():
         async with beside(own.run):
             running = await own.begun()
             client = LocalClient(

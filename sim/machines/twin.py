@@ -74,8 +74,8 @@ class _Twice(Definition):
 
     def function(self, method: str, version: int) -> Function:
         found = super().function(method, version)
-        if not hasattr(found.function, "__wrapped__"):
-            found.function = _again(found.function)
+        if getattr(found.run, "__code__", None) is not _again(found.run).__code__:
+            found.run = _again(found.run)
         return found
 
 

@@ -224,6 +224,7 @@ class SimulatedWorld:
 
         Raises:
             TooLong, SimulationStuck, Livelock: the test came to no end.
+            RunawayCall: a state machine call did not return.
             Escape: something reached for the real machine.
             NotDeterministic: a state machine of one's own does not do the same on every member.
             Exception: what the test raised, or a program that nobody waited for, or a member.
@@ -231,11 +232,16 @@ class SimulatedWorld:
         try:
             with host_dates(), told_logs(self._tell):
                 result: T = self._sim.run(self._main, test)
-        finally:
-            chance = find_chance(self._machines, self._log.entries())
-            if chance:
-                raise NotDeterministic(chance)
+        except Exception:  # not after ``RunawayCall``: the replay would not end either
+            self._check_determinism()
+            raise
+        self._check_determinism()
         return result
+
+    def _check_determinism(self) -> None:
+        chance = find_chance(self._machines, self._log.entries())
+        if chance:
+            raise NotDeterministic(chance)
 
     async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
         self._sim.on_failure = lambda name, error: self._fail(name, error)

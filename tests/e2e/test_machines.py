@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from .processes import PATIENCE, PATIENT_FLAGS, Cluster, Member, environment
+from .processes import PATIENCE, PATIENT_FLAGS, Cluster, Member, environment, wait_until
 
 PAGE = Path(__file__).parents[2] / "docs" / "machines.md"
 
@@ -64,3 +66,46 @@ def test_a_class_that_cannot_be_replicated_is_told_before_anything_starts(tmp_pa
     assert done.returncode == 1
     assert "Clock.now uses time.time (clock.py, line 5): every member would get another answer" in done.stderr
     assert not (tmp_path / "d").exists()
+
+
+_COLLATZ = """import tercet
+class Collatz(tercet.StateMachine, version={version}):
+    total: int = 0
+
+    @tercet.command
+    def add(self, n: int) -> int:
+        {check}
+        while n != 1:
+            n = 3 * n + 1 if n % 2 else n // 2
+            self.total += 1
+        return self.total
+"""
+
+
+def test_a_runaway_command_is_logged_and_corrected_code_recovers_the_cluster(tmp_path: Path) -> None:
+    file = tmp_path / "collatz.py"
+    file.write_text(_COLLATZ.format(version=1, check=""))
+
+    def add(member: Member, n: int, timeout: float = 30.0) -> Any:
+        request = {"machine": "collatz", "method": "add", "arguments": f"[{n}]"}
+        return member.http("/v3/machine/call", request, timeout)
+
+    def reports(member: Member) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in member.log.splitlines() if "command has not returned" in line]
+
+    with Cluster(tmp_path / "data", 3, flags=("--machine", f"{file}:Collatz")) as cluster:
+        leader = cluster.leader()
+        assert add(leader, 6)["result"] == "8"
+        assert add(leader, 0, timeout=1.0) is None
+        report = wait_until("the leader logs the command", lambda: reports(leader))[0]
+        assert (report["machine"], report["method"]) == ("collatz", "add")
+        assert report["log_index"] > 3 and "collatz.py" in report["stack"]
+
+        for member in cluster.members:
+            member.stop(signal.SIGKILL)
+        file.write_text(_COLLATZ.format(version=2, check="if n < 1: raise tercet.Rejected('need n >= 1')"))
+        for member in cluster.members:
+            member.start()
+        cluster.wait_healthy()
+        assert [add(member, 2)["result"] for member in cluster.members] == ["9", "10", "11"]
+        assert all(int(one.status()["raftAppliedIndex"]) > report["log_index"] for one in cluster.members)

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tercet.core.custom.declare import StateMachine, command, query
+from tercet.core.custom.depth import DEPTH_MAX
 from tercet.core.custom.machines import NotEverywhere
 from tercet.core.errors import CannotApply
 from tercet.core.machine import Machine
@@ -55,30 +56,20 @@ class Diver(StateMachine):
         """Go so many levels down."""
         return self.dive(levels - 1) if levels else levels
 
-    @command
-    def sound(self) -> int:
-        """How deep it is, found out by going too far."""
-        try:
-            return self.sound() + 1
-        except Exception:
-            return 0
-
 
 def test_how_deep_a_call_may_go_depends_on_nothing_but_the_call() -> None:
     machine = member_with(Diver)
 
-    def deepest(above: int) -> tuple[int, str]:
+    def deepest(above: int) -> int:
         """The most levels that are possible, with so many calls above."""
         if above:
             return deepest(above - 1)
-        found = bisect_left(
+        return bisect_left(
             range(2000), True, key=lambda levels: call(machine, "diver.dive", f"[{levels}]").error is not None
         )
-        return found, answer(call(machine, "diver.sound", "[]"))
 
     usual, limit = deepest(0), sys.getrecursionlimit()
-    assert usual == deepest(1) == deepest(40)
-    assert 900 < usual[0] < 1000
+    assert usual == deepest(1) == deepest(40) == deepest(800) == DEPTH_MAX
     try:  # as Hypothesis does
         sys.setrecursionlimit(limit + 500)
         assert deepest(0) == usual
@@ -86,7 +77,7 @@ def test_how_deep_a_call_may_go_depends_on_nothing_but_the_call() -> None:
     finally:
         sys.setrecursionlimit(limit)
     error = call(machine, "diver.dive", "[-1]").error
-    assert error is not None and error.message.startswith("Diver.dive goes more than 1,000 calls deep")
+    assert error is not None and error.message == "Diver.dive exceeds the limit of 1,000 nested calls"
 
 
 _FOLDER = """

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import gc
 import os
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -379,23 +378,13 @@ async def test_two_in_one_place_are_one_too_many(places: dict[str, str]) -> None
                 pass
 
 
-async def test_machines_need_the_main_thread(places: dict[str, str]) -> None:
-    problems: list[BaseException] = []
+async def test_a_member_with_machines_runs_outside_the_main_thread(places: dict[str, str]) -> None:
+    async def add() -> int:
+        async with alone(**places) as db:
+            total: int = await db.call(Counter.add, "ann")
+            return total
 
-    async def enter() -> None:
-        async with alone(**places):
-            pass
-
-    def elsewhere() -> None:
-        try:
-            trio.run(enter)
-        except RuntimeError as problem:
-            problems.append(problem)
-
-    thread = threading.Thread(target=elsewhere)
-    thread.start()
-    await trio.to_thread.run_sync(thread.join)
-    assert "main thread" in str(problems)
+    assert await trio.to_thread.run_sync(trio.run, add) == 1
 
 
 async def test_what_a_failing_disk_has_not_confirmed_is_told_to_nobody(

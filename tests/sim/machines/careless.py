@@ -1,26 +1,20 @@
 """Machines that look at what they must not, each at something else, and one that does not.
 
-They do it in functions of their own, where nobody who reads the methods alone can see it.
+They do it through variables, where the lint cannot see it.
 """
 
 from __future__ import annotations
 
 import random
 from datetime import datetime
+from typing import Any
 
 import tercet
 
 __all__ = ["MACHINES"]
 
 _CALLS: list[list[str]] = []
-
-
-def _year() -> str:
-    return str(datetime.now().year)
-
-
-def _draw() -> int:
-    return random.randrange(1 << 40)
+_OUTSIDE: dict[str, Any] = {"now": lambda: datetime.now(), "draw": random.randrange, "set": set}
 
 
 class Clean(tercet.StateMachine):
@@ -43,7 +37,7 @@ class Clock(Clean):
     @tercet.command
     def act(self, names: list[str]) -> set[str]:
         """Note the year."""
-        self.date = _year()
+        self.date = str(_OUTSIDE["now"]().year)
         return self.seen
 
 
@@ -55,7 +49,7 @@ class Chance(Clean):
     @tercet.command
     def act(self, names: list[str]) -> set[str]:
         """Draw a number."""
-        self.drawn = _draw()
+        self.drawn = _OUTSIDE["draw"](1 << 40)
         return self.seen
 
 
@@ -67,7 +61,7 @@ class Order(Clean):
     @tercet.command
     def act(self, names: list[str]) -> set[str]:
         """Choose a name."""
-        self.first = next(iter(set(names)))
+        self.first = next(iter(_OUTSIDE["set"](names)))
         return self.seen
 
 
@@ -79,7 +73,8 @@ class Hidden(Clean):
     @tercet.command
     def act(self, names: list[str]) -> set[str]:
         """Count a call."""
-        _CALLS.append(names)
+        calls = _CALLS
+        calls.append(names)
         self.calls = len(_CALLS)
         return self.seen
 

@@ -7,11 +7,10 @@ import random
 import pytest
 
 import tercet
+from tercet.sim.machines import runaway
 from tercet.sim.testbed.world import NotDeterministic, SimulatedWorld
 
-
-def _draw() -> int:
-    return random.randrange(1 << 30)
+_SOURCES = [random.randrange]  # the lint does not look into containers
 
 
 class Tickets(tercet.StateMachine):
@@ -30,8 +29,14 @@ class Tickets(tercet.StateMachine):
     @tercet.command
     def raffle(self) -> int:
         """Draw a number, which nobody should do here."""
-        self.luck = _draw()
+        self.luck = _SOURCES[0](1 << 30)
         return self.luck
+
+    @tercet.command
+    def spin(self) -> None:
+        """Never return."""
+        while True:
+            self.luck ^= 1
 
 
 async def buy(buyer: str) -> int:
@@ -62,3 +67,18 @@ def test_a_machine_that_draws_is_found_out() -> None:
 
     with pytest.raises(NotDeterministic, match=r"tickets.raffle with \[\] .* it draws by chance"):
         SimulatedWorld(1, members=3, clients=1, machines=[Tickets]).run(test)
+
+
+def test_a_runaway_command_fails_the_test_with_its_entry_and_stack(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runaway, "CPU_SECONDS", 0.2)
+
+    async def spin() -> None:
+        async with tercet.connect() as db:
+            await db.call(Tickets.spin)
+
+    @tercet.simulate(members=3, clients=1, machines=[Tickets], seeds=4)
+    async def test(world: SimulatedWorld) -> None:
+        await world.run_clients(spin)
+
+    with pytest.raises(runaway.RunawayCall, match=r"(?s)tickets.spin \(entry \d+\) has not .* in spin"):
+        test()
