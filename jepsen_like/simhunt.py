@@ -63,6 +63,8 @@ AIMS: Final[Mapping[str, Aim]] = MappingProxyType(
         "B39": Aim("all", (3,), guests=("signed-tokens",)),
         "B40": Aim("all", (3,), guests=("past",)),
         "B41": Aim("all", (3,), guests=("past",)),
+        "apply-depends-on-clock": Aim("all", (3,), guests=("machines",)),
+        "set-order-per-member": Aim("all", (3,), guests=("machines",)),
         "V1": Aim("motifs:moved", (3,), "v2", 60),
         "V2": Aim("motifs:falling-in-turn", (3,), "v2", 60),
         "keys-only-lease": Aim("all", (3,), guests=("contests",)),

@@ -16,6 +16,7 @@ from . import (
     raft_votes,
     replicated,
     retention,
+    state_machines,
     storage,
     tokens,
     watches,
@@ -28,7 +29,7 @@ MUTATIONS: dict[str, Mutation] = {
     mutation.name: mutation
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, replicated, watches,
-        clients, tokens, retention, old_api, corruption_check, locks,
+        clients, tokens, retention, old_api, corruption_check, locks, state_machines,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

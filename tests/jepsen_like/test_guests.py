@@ -147,6 +147,13 @@ def test_a_guest_finds_a_mistake_in_what_it_uses(guest: str, monkeypatch: pytest
     assert outcome.reason.startswith(record.verdict.core[-1].error), "whatever else is wrong, too"
 
 
+@pytest.mark.parametrize("mutation", ["apply-depends-on-clock", "set-order-per-member"])
+def test_the_machines_workload_finds_a_result_that_depends_on_the_member(mutation: str) -> None:
+    plan = Plan(seed=3, seconds=2.0, clients=1, schedule=(), guests=("machines",), mutation=mutation)
+    outcome, _ = carry_out(plan)
+    assert (outcome.verdict, outcome.checker) == ("invalid", "machines"), outcome.reason
+
+
 def test_a_past_that_members_forget_too_early_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
     compact = Compactor._compact
 

@@ -58,7 +58,8 @@ class Ledger(StateMachine):
         self.accounts.clear()
         self.debts = {}
         self.scene, self.total, self.latest = scene, 0, None
-        self.marks, self.log = set(), []
+        self.marks.clear()  # stays a sorted set in the workload's own instance, too
+        self.log = []
         return known
 
     @command
@@ -122,6 +123,13 @@ class Ledger(StateMachine):
         self._serve(scene)
         self.marks ^= {number}
         return number in self.marks
+
+    @command
+    def rotate(self, scene: int, numbers: list[int]) -> list[int]:
+        """Mark the numbers and pop one mark; return that mark, followed by the others in iteration order."""
+        self._serve(scene)
+        self.marks.update(numbers)
+        return [self.marks.pop(), *self.marks]
 
     @query
     def balance(self, name: str) -> int | None:

@@ -43,7 +43,7 @@ class _Both:
     async def step(self) -> None:
         """One call of some kind."""
         name, other = self.draw.choice(_NAMES), self.draw.choice(_NAMES)
-        match self.draw.randrange(12):
+        match self.draw.randrange(14):
             case 0 | 1 | 2 | 3:
                 amount, note = self.draw.randrange(-20, 30), self.draw.choice(("", "", name * 30, "x"))
                 await self.call(Ledger.pay, self.scene, name, amount, note)
@@ -63,6 +63,8 @@ class _Both:
                 await self.call(
                     Ledger.shuffle, self.scene, self.draw.choices(_NAMES, k=self.draw.randrange(8))
                 )
+            case 11 | 12:
+                await self.call(Ledger.rotate, self.scene, self.draw.sample(range(-5, 5), 3))
             case _:
                 await self.compare()
 
