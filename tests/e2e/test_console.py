@@ -28,7 +28,8 @@ def put(member: Member, key: str | bytes, value: str | bytes) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    flags = ["--enable-ui", "--reject-cross-origin", "--enable-v2", "--bcrypt-cost", "4"]
+    flags = ["--enable-ui", "--enable-v2", "--bcrypt-cost", "4"]
+    flags += ["--reject-cross-origin", "--cors", "http://allowed"]  # the page's own requests must pass
     with Cluster(tmp_path_factory.mktemp("console"), 3, flags=flags) as running:
         put(running.members[0], "app/settings", '{"size": 1, "name": "x"}')
         put(running.members[0], "app/settings", '{"size": 2, "name": "x"}')
@@ -158,7 +159,7 @@ def test_pages_of_others_can_neither_ask_nor_frame(cluster: Cluster) -> None:
         urllib.request.urlopen(address)
     assert refused.value.code == 403
     refused.value.close()
-    preflight = urllib.request.Request(address, method="OPTIONS", headers={"Origin": "http://other"})
+    preflight = urllib.request.Request(address, method="OPTIONS", headers={"Origin": "http://allowed"})
     with urllib.request.urlopen(preflight) as answer:
         assert "x-tercet-console" not in answer.headers["Access-Control-Allow-Headers"].lower()
 
