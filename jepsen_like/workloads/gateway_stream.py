@@ -65,6 +65,11 @@ class GatewayStream:
         self._texts: deque[str | bytes] = deque()  # received, and not taken yet
         self._rest = b""  # of a line
 
+    @property
+    def messages(self) -> deque[str | bytes]:
+        """The responses that have arrived and were not received yet, as JSON text."""
+        return self._texts
+
     # -- sending ----------------------------------------------------------------------------------
 
     def send(self, message: bytes, *, end: bool = False) -> None:
@@ -97,7 +102,7 @@ class GatewayStream:
         """Connect, and say what there is to say."""
         host, _, port = self._authority.partition(":")
         self._connection = connection = await self._world.net.connect(host, int(port))
-        if self._may_post and self._draw.random() < _POSTED:
+        if not self._method.server_streaming or (self._may_post and self._draw.random() < _POSTED):
             body = "".join(self._said).encode()
             bits = written(self._draw, self._http, "POST", self._path, self._headers, body)
             await send_bit_by_bit(self._world.clock, connection, bits)
@@ -126,6 +131,10 @@ class GatewayStream:
         if not self._texts:
             return None
         answer: dict[str, Any] = msgspec.json.decode(self._texts.popleft())
+        if not self._method.server_streaming:  # a unary response has no envelope
+            if "error" in answer:
+                raise rpc_error(answer["code"], answer["message"])
+            answer = {"result": answer}
         if "error" in answer:
             self.cancel()
             raise rpc_error(answer["error"]["grpc_code"], answer["error"]["message"])

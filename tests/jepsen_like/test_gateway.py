@@ -4,6 +4,7 @@ import pytest
 
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.jepsen_like.workloads.gateway import GatewayClient
+from tercet.net.client import ClusterRestored
 from tercet.sim.cluster import Cluster
 from tercet.sim.world import SimWorld
 
@@ -21,3 +22,16 @@ def test_a_lease_that_is_not_there_is_told_from_a_gateway_that_is_not(gateway: b
         assert refusal.value.code == code
 
     in_cluster(test, size=1, enable_grpc_gateway=gateway)
+
+
+def test_watch_through_the_gateway_delivers_events_and_checks_the_revision() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with GatewayClient(cluster.client("c1", cluster.endpoints)) as client:
+            revision = (await client.put(b"k", b"v")).header.revision
+            async with client.watch(b"k", start_revision=revision, track_progress=True) as watch:
+                assert (await watch.receive()).events[0].kv.value == b"v"
+            with pytest.raises(ClusterRestored, match="went back from 100"):
+                async with client.watch(b"k", start_revision=101, seen_revision=100) as watch:
+                    await watch.receive()
+
+    in_cluster(test, size=1)
