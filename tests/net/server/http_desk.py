@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import trio
@@ -32,6 +33,7 @@ class Machine:
     cluster_version: str = "3.4.0"
     alarms: tuple[Alarm, ...] = ()
     revision: int = 7
+    apply_version: Any = field(default_factory=lambda: SimpleNamespace(active=1))
     tally: Tally = field(default_factory=Tally)
     store: Any = field(
         default_factory=lambda: type("S", (), {"compacted": -1, "live_count": lambda _: 3, "data_bytes": 9})()
