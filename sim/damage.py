@@ -69,8 +69,11 @@ def _cut_the_tail(disk: SimDisk, rng: random.Random) -> bool:
 
 
 def _read_wrongly(disk: SimDisk, rng: random.Random) -> bool:
-    """The next read returns a wrong bit; what is stored is right."""
-    disk.misreads = 1
+    """Flip one bit in every read until the ward resets ``misreads``; the stored data stays intact.
+
+    One read would not do: the format check at startup reads first, and it ignores damage.
+    """
+    disk.misreads = 1 << 30
     return True
 
 

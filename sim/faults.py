@@ -165,7 +165,7 @@ KINDS: Mapping[str, Kind] = MappingProxyType(_Kinds({
     "wipe": Kind("lose a disk; the member is removed and added again", "P7", "harm", "one",
                  durations=_INSTANT),
     "rot": Kind("flip a bit of a member's log", "D2", "harm", "one", durations=_INSTANT),
-    "misread": Kind("read a member's log with a wrong bit, once", "D2", "harm", "one", durations=_INSTANT),
+    "misread": Kind("read a member's log with wrong bits", "D2", "harm", "one", durations=_INSTANT),
     "old-sector": Kind("a sector of a member's log holds what was there before", "D7", "harm", "one",
                        durations=_INSTANT),
     "cut-tail": Kind("cut the tail off a file of a member's log", "D8", "harm", "one", durations=_INSTANT),

@@ -54,6 +54,12 @@ class Ward:
         disk = self._sim.host(name).disk
         if not DAMAGES[kind](disk, stream(self._sim.seed, "damage", f"{name}/{len(self._stays)}")):
             return False
+        try:
+            return await self._refuses_to_start(name, kind)
+        finally:
+            disk.misreads = 0
+
+    async def _refuses_to_start(self, name: str, kind: str) -> bool:
         before = self._cluster.nodes.get(name)
         while True:
             self._cluster.start_one(name)
