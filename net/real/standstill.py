@@ -33,7 +33,7 @@ def watch_standstill(probe: Probe) -> Iterator[None]:
     def complain(seconds: float) -> None:
         frame = sys._current_frames().get(member)
         place = "" if frame is None else f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}"
-        probe.log("warn", f"the member has stood still for {seconds:g} s", at=place)
+        probe.log("warn", f"the event loop has stalled for {seconds:g} s", at=place)
 
     def watch() -> None:
         while not over.wait(ASK_SECONDS):

@@ -11,7 +11,7 @@ import pytest
 
 from .processes import HOST, PATIENCE, Cluster, free_ports, wait_until
 
-SAID = "the member has stood still for 3 s"
+SAID = "the event loop has stalled for 3 s"
 
 
 def hang(port: int, terms: str) -> None:
