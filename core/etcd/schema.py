@@ -3,8 +3,8 @@
 Ten buckets in the root: ``key`` (every revision of every key), ``lease``, ``alarm``, ``members``,
 ``members_removed``, ``cluster`` (its version), ``auth``, ``authUsers``, ``authRoles`` and ``meta``
 (applied index and compaction). The forms are those of etcd 3.4, which later versions read. Tercet adds
-``tercet`` (format and apply version) and, when they have content, ``tercetMachines`` (user state machines)
-and ``tercetV2`` (the v2 store). etcd ignores all three.
+one for its version numbers and, when they have content, ``tercetMachines`` (user state machines) and
+``tercetV2`` (the v2 store). etcd ignores all three.
 
 The name of an entry of ``key`` is its revision: main and sub in eight bytes each, big-endian, joined by
 ``_``, and a ``t`` after a deletion. Its value is a ``mvccpb.KeyValue``, of a deletion the key alone.
@@ -12,6 +12,7 @@ The name of an entry of ``key`` is its revision: main and sub in eight bytes eac
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from struct import Struct as Layout
 from typing import TypeAlias
@@ -39,8 +40,10 @@ BUCKETS = (
     b"members_removed", b"meta",
 )  # fmt: skip
 
-#: Tercet's format version and apply version, in decimal. A file without this bucket is read as etcd's.
-VERSIONS = b"tercet"
+#: The prefix of an empty bucket whose name holds Tercet's versions, such as ``tercet:format=2:apply=1``.
+#: Entries would change the key count of etcd's ``snapshot status``. A file without it is read as etcd's.
+VERSIONS = b"tercet:"
+_VERSIONS = re.compile(rb"tercet:format=(\d{1,9})(?::apply=(\d{1,9})$)?")
 
 #: What users' own machines hold (``custom.machines.saved_rows``); only there when they hold something.
 MACHINES = b"tercetMachines"
@@ -172,8 +175,8 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
         b"meta": meta,
     }
     buckets = [(name, keys if name == b"key" else _fixed(sorted(small[name]))) for name in BUCKETS]
-    versions = [(b"applyVersion", b"%d" % state.apply_version), (b"formatVersion", b"%d" % DATA_FORMAT)]
-    ours = ((VERSIONS, _fixed(versions)), (MACHINES, state.machines), (V2_STORE, state.v2))
+    versions = VERSIONS + b"format=%d:apply=%d" % (DATA_FORMAT, state.apply_version)
+    ours = ((versions, tuple), (MACHINES, state.machines), (V2_STORE, state.v2))
     return buckets + [(name, entries) for name, entries in ours if entries is not None]
 
 
@@ -186,25 +189,22 @@ def _encode_lease(lease: StoredLease) -> tuple[bytes, bytes]:
     return _SIGNED.pack(lease.id), stored.SerializeToString()
 
 
-def read_versions(entries: Iterable[tuple[bytes, bytes]]) -> int:
-    """Check the entries of the bucket ``VERSIONS`` and return the apply version; ``INITIAL`` if it is empty.
+def read_versions(bucket_names: Iterable[bytes]) -> int:
+    """Check the file's format version and return its apply version; ``INITIAL`` for a file of etcd.
 
     Raises:
         UnsupportedFormat: the file has another format version.
-        DamagedDatabase: a version is missing or not a number.
+        DamagedDatabase: the name of the ``VERSIONS`` bucket is malformed.
     """
-    found = dict(entries)
-    if not found:
+    name = next((name for name in bucket_names if name.startswith(VERSIONS)), None)
+    if name is None:
         return INITIAL
-    check_format(_version(found, b"formatVersion"), "the snapshot")
-    return _version(found, b"applyVersion")
-
-
-def _version(entries: Mapping[bytes, bytes], key: bytes) -> int:
-    value = entries.get(key, b"")
-    if not value.isdigit() or len(value) > 9:
-        raise DamagedDatabase(f"the snapshot's {key.decode()} is not a number: {value[:20]!r}")
-    return int(value)
+    found = _VERSIONS.match(name)
+    if found is not None:
+        check_format(int(found[1]), "the snapshot")
+    if found is None or found[2] is None:
+        raise DamagedDatabase(f"the snapshot's versions are malformed: {name[:60]!r}")
+    return int(found[2])
 
 
 def decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> EtcdState:
@@ -237,7 +237,7 @@ def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etc
         compacted=max(_revision(meta.get(name)) for name in (b"finishedCompactRev", b"scheduledCompactRev")),
         cluster_version=version,
         downgrade=downgrade,
-        apply_version=read_versions(entries(VERSIONS)),
+        apply_version=read_versions(buckets),
         leases=[_decode_lease(key, value) for key, value in entries(b"lease")],
         alarms=sorted((alarm.memberID, int(alarm.alarm)) for alarm in alarms),
         members=[msgspec.json.decode(value, type=StoredMember) for _, value in entries(b"members")],

@@ -113,8 +113,7 @@ class Import:
     def __init__(self, read: Read, size: int) -> None:
         self._database = Database(read, size)
         self._buckets = dict(self._database.buckets())
-        if VERSIONS in self._buckets:
-            check_supported(read_versions(self._buckets[VERSIONS].items()), "the snapshot")
+        check_supported(read_versions(self._buckets), "the snapshot")
 
     def buckets(self) -> Iterator[tuple[bytes, Bucket]]:
         """All buckets by name, as they are."""
@@ -189,7 +188,7 @@ class DatabaseHash:
     names and all entries, except for the applied index and Tercet's version numbers."""
 
     def __init__(self, buckets: Sequence[tuple[bytes, Entries]]) -> None:
-        self._buckets = [bucket for bucket in buckets if bucket[0] != VERSIONS]
+        self._buckets = [bucket for bucket in buckets if not bucket[0].startswith(VERSIONS)]
         self.value = 0  # known once ``compute`` is at its end
 
     def compute(self) -> Iterator[None]:

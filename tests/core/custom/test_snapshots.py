@@ -62,4 +62,5 @@ def test_what_a_restored_cluster_adds_replaces_nothing() -> None:
 
 
 def test_snapshot_without_machines_has_no_bucket_for_them() -> None:
-    assert tuple(name for name, _ in saved(Machine()).buckets()) == (*BUCKETS, VERSIONS)
+    *names, last = (name for name, _ in saved(Machine()).buckets())
+    assert tuple(names) == BUCKETS and last.startswith(VERSIONS)

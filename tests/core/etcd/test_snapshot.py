@@ -111,8 +111,8 @@ def test_the_status_of_a_snapshot_counts_what_is_in_it() -> None:
     records = history(100)
     data = save(FULL, records)
     status = snapshot_status(lambda offset, length: data[offset : offset + length], len(data))
-    # alarms, auth, role, user, version, leases, members, removed member, meta, Tercet's versions
-    others = 2 + 2 + 1 + 1 + 1 + 2 + 2 + 1 + 3 + 2
+    # alarms, auth, role, user, version, leases, members, removed member, meta
+    others = 2 + 2 + 1 + 1 + 1 + 2 + 2 + 1 + 3
     assert (status.revision, status.total_key) == (103, len(records) + others)
     assert status.total_size == len(data) - HASH_BYTES
 

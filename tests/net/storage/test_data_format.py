@@ -12,7 +12,7 @@ import trio
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.data_format import DATA_FORMAT, UnsupportedFormat
 from tercet.core.durable import META_BUCKET, META_KEY, decode_meta
-from tercet.core.etcd.schema import VERSIONS, EtcdState, encode_state
+from tercet.core.etcd.schema import EtcdState, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.wal import HEADER_BYTES
 from tercet.core.wal import format as wal_format
@@ -126,8 +126,8 @@ def test_backend_of_another_format_is_rejected_wherever_it_was_copied(
 
 def restore(folder: Path, data_format: int, apply_version: int) -> int:
     """Write a snapshot file with these versions and restore it; return the exit status."""
-    versions = [(b"applyVersion", b"%d" % apply_version), (b"formatVersion", b"%d" % data_format)]
-    export = Export(list((dict(encode_state(EtcdState(), tuple)) | {VERSIONS: lambda: versions}).items()))
+    versions = b"tercet:format=%d:apply=%d" % (data_format, apply_version)
+    export = Export([*encode_state(EtcdState(), tuple)[:-1], (versions, tuple)])
     list(export.measure())
     (folder / "snapshot.db").write_bytes(b"".join(export.chunks(1 << 20)))
     target = ["--data-dir", str(folder / "data"), "--wal-dir", str(folder / "wal")]
