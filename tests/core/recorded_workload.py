@@ -18,6 +18,7 @@ from tercet.core.apply_version import INTRODUCED_IN, encode_activation
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, wrap
 from tercet.core.auth.values import Identity
 from tercet.core.custom.declare import StateMachine, command
+from tercet.core.custom.definition import definition_of
 from tercet.core.custom.together import TOGETHER
 from tercet.core.errors import Rejected
 from tercet.core.machine import Command, Machine, encode_command
@@ -60,6 +61,21 @@ class Stock(StateMachine):
         names = list(self.items)
         self.items.clear()
         return names
+
+
+class Pool(StateMachine):
+    """A state machine whose results depend on the order of a set. Do not change it either."""
+
+    free: set[str]
+
+    @command
+    def exchange(self, names: list[str]) -> list[str]:
+        """Add names and remove one; return it, followed by the others in iteration order."""
+        self.free.update(names)
+        return [self.free.pop(), *self.free]
+
+
+MACHINES = (definition_of(Stock), definition_of(Pool))
 
 
 def entries(machine: Machine, version: int) -> Iterator[Entry]:
@@ -198,7 +214,7 @@ def _call(method: str, arguments: str = "", version: int = 1) -> Request:
 
 def _state_machine() -> Iterator[Request]:
     # Without code fingerprints, which depend on the version of Python.
-    having = dict.fromkeys(("stock", "stock.add", "stock.drain", TOGETHER), 1)
+    having = dict.fromkeys(("stock", "stock.add", "stock.drain", "pool", "pool.exchange", TOGETHER), 1)
     for member in MEMBERS:
         yield _call("add", '["early",1]')
         yield Command.MACHINES_OF_MEMBER, machines.MachinesOfMember(member_id=member, versions=having)
@@ -209,6 +225,9 @@ def _state_machine() -> Iterator[Request]:
     batch = machines.CallManyRequest(calls=[calls])
     yield Command.MACHINE_CALL, machines.CallRequest(machine=TOGETHER, version=1, together=batch)
     yield _call("drain")
+    for arguments in ('[["m","z","a","k"]]', '[["b","y"]]'):
+        call = machines.CallRequest(machine="pool", method="exchange", arguments=arguments, version=1)
+        yield Command.MACHINE_CALL, call
 
 
 def _one_of_each(machine: Machine, version: int) -> Iterator[Request]:

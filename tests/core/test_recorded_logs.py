@@ -18,13 +18,12 @@ import pytest
 from tercet.core.apply_version import SUPPORTED
 from tercet.core.auth.commands import AUTH_COMMANDS, unwrap
 from tercet.core.command import HEADER
-from tercet.core.custom.definition import definition_of
 from tercet.core.machine import KNOWN_COMMANDS, Command, Machine
 from tercet.core.raft.types import Entry, EntryKind, decode_conf_change
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.errors import V2Error
 
-from .recorded_workload import Stock, entries
+from .recorded_workload import MACHINES, entries
 
 DIRECTORY = Path(__file__).with_name("recorded_logs")
 NAMES = {one.value: one.name for one in Command} | {number: name for name, number in AUTH_COMMANDS.items()}
@@ -100,7 +99,7 @@ def step(machine: Machine, entry: Entry) -> bytes:
 
 
 def record(version: int) -> Iterator[bytes]:
-    machine = Machine([definition_of(Stock)])
+    machine = Machine(MACHINES)
     for entry in entries(machine, version):
         yield step(machine, entry)
     yield msgspec.json.encode(state_of(machine))
@@ -119,7 +118,7 @@ def recorded(request: pytest.FixtureRequest) -> tuple[int, list[bytes]]:
 
 def test_replay_gives_the_recorded_results_and_state(recorded: tuple[int, list[bytes]]) -> None:
     version, (*lines, final) = recorded
-    machine = Machine([definition_of(Stock)])
+    machine = Machine(MACHINES)
     for line in lines:
         expected = msgspec.json.decode(line, type=Step)
         found = msgspec.json.decode(step(machine, expected.entry), type=Step)
