@@ -40,11 +40,15 @@ from tercet.net.upkeep.v2_expiry import V2Expiry
 from tercet.sim.faults import Fault
 
 
+#: Faults that a workload leaves to the seed, and without which it has nothing to find.
+FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
+
+
 def visit(guest: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3) -> tuple[Outcome, Record]:
     return carry_out(
         Plan(
             seed=seed, nodes=nodes, seconds=seconds, profile="register", guests=(guest,), clients=3,
-            pause_ms=2000, schedule=faults_for((guest,), (), seconds),
+            pause_ms=2000, schedule=faults_for((guest,), FAULTS.get(guest, ()), seconds),
         )
     )  # fmt: skip
 

@@ -93,7 +93,7 @@ GUESTS: Final[Mapping[str, Invitation]] = MappingProxyType(
         "members": Invitation(
             play_members, 800, options={"strict_reconfig_check": False}, by_gateway=False
         ),
-        "monotonic-reads": Invitation(play_monotonic_reads, 20, fault="rolling-restart"),
+        "monotonic-reads": Invitation(play_monotonic_reads, 20),
         "past": Invitation(play_past, 500, options={"auto_compaction_retention": RETENTION_SECONDS}),
         "permissions": Invitation(play_permissions, 2000, fault="auth", by_gateway=False),
         "queues": Invitation(play_queues, 800, clients=2),
