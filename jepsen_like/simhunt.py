@@ -71,7 +71,7 @@ AIMS: Final[Mapping[str, Aim]] = MappingProxyType(
         "unreported-loss": Aim("all", (3,), guests=("contests",)),
         "unwatched-key": Aim("all", (3,), guests=("contests",)),
         "ack-before-fsync": Aim("motifs:unsynced-majority"),
-        "serve-before-replay": Aim("all", (3,), guests=("monotonic-reads",)),
+        "serve-before-replay": Aim("motifs:all-fall,falling-in-turn", (3,)),
         "progress-below-start": Aim("motifs:left-behind,slow-ears", (3,), "watch", 100),
     }
 )

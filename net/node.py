@@ -75,6 +75,8 @@ class Node(CoreLoop):
         self.keeper: Keeper | None = None
         #: What the core did lately; None: nobody records it.
         self.recorder: Recorder | None = None
+        #: Set by the ``StartupGate`` once clients may be served from ``machine``.
+        self.serves_clients = False
         #: What other members may call here (``call_leader``), by method.
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
 

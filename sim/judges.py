@@ -14,6 +14,7 @@ from .lockstep import Lockstep
 from .machines.check import CommittedLog, find_chance
 from .patience import Patience
 from .promises import Promises
+from .serving_checker import ServingChecker
 from .watch import Watch
 from .world import SimWorld
 
@@ -34,6 +35,7 @@ class Judges:
         self._watch = Watch(sim)
         self._judges = (
             Promises(sim), Lockstep(node), Afresh(node, lambda: sim.now), Patience(), FalseAlarmChecker(node),
+            ServingChecker(node),
         )  # fmt: skip
         self._frozen: list[str] | None = None
         self._machines = machines

@@ -44,7 +44,6 @@ class StartupGate:
     """
 
     def __init__(self, clock: Clock, node: Node) -> None:
-        self.is_open = False
         self._clock = clock
         self._node = node
         self._log_end = (node.state.log.last_term, node.state.log.last_index)
@@ -52,6 +51,11 @@ class StartupGate:
         node.on_applied.append(self._update)
         node.on_installed.append(lambda _: self._update())
         self._update()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether client requests are served."""
+        return self._node.serves_clients
 
     async def wait(self) -> bool:
         """Wait until the gate is open, at most for the member's request timeout; return whether it is."""
@@ -66,7 +70,7 @@ class StartupGate:
 
     def _update(self) -> None:
         if not self.is_open and self._has_caught_up():
-            self.is_open = True
+            self._node.serves_clients = True
             self._opened.set()
 
     def _has_caught_up(self) -> bool:

@@ -39,7 +39,6 @@ from tercet.net.upkeep.leases import LeaseKeeper
 from tercet.net.upkeep.v2_expiry import V2Expiry
 from tercet.sim.faults import Fault
 
-
 #: Faults that a workload leaves to the seed, and without which it has nothing to find.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
 

@@ -10,10 +10,13 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from tercet.core.errors import TercetError
+from tercet.jepsen_like.experiment import Plan, carry_out
 from tercet.net.client import Client
 from tercet.sim.cluster import Cluster
+from tercet.sim.faults import Fault
 from tercet.sim.world import SimWorld
 
 from .test_member import leader_of
@@ -74,6 +77,14 @@ def test_first_serializable_read_after_a_kill_has_the_acknowledged_write(size: i
             assert [kv.value for kv in read.kvs] == [b"new"]
 
     run(test, size)
+
+
+def test_simulation_finds_a_member_that_serves_before_its_replay() -> None:
+    schedule = (Fault(1000, "power-cut-all", 300),)
+    plan = Plan(seed=1, nodes=3, seconds=2.0, profile="register", clients=2, pause_ms=30, schedule=schedule)
+    assert carry_out(plan)[0].verdict == "valid"
+    outcome, _ = carry_out(replace(plan, mutation="serve-before-replay"))
+    assert "monotonic state" in outcome.reason
 
 
 async def watch_from_now(client: Client) -> None:
