@@ -19,7 +19,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from .auth.values import encode_role, encode_user
+from .auth.values import User, encode_role
 from .command import Handled
 from .custom.canonical import CanonicalForm
 from .custom.definition import Definition
@@ -125,7 +125,7 @@ def _sources(machine: Whole) -> Iterator[_Source]:
     yield _component("members", enumerate(machine.members.all()))
     yield _component("removed members", machine.members.removed.items())
     yield _component("auth", enumerate((auth.enabled, auth.revision)))
-    yield _component("auth users", auth.users.items(), encode_user)
+    yield _component("auth users", auth.users.items(), _without_password)
     yield _component("auth roles", auth.roles.items(), encode_role)
     yield _component("v2 index", enumerate((v2.index,)))
     yield _component("v2 keys", v2.tree.nodes.items())
@@ -138,6 +138,14 @@ def _sources(machine: Whole) -> Iterator[_Source]:
     for name, definition in custom.definitions.items():
         if name in custom.in_force:
             yield _state_machine(definition, custom.rows_of(name))
+
+
+def _without_password(user: User) -> User:
+    """Drop the password hash, which differs between correct members if their data came from etcd 3.4.
+
+    etcd 3.4 salts a password separately on each member. The auth revision still covers a missed change.
+    """
+    return msgspec.structs.replace(user, password=b"")
 
 
 def _component(

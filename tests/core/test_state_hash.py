@@ -200,6 +200,15 @@ def test_v2_histories_that_begin_at_different_indexes_are_not_compared() -> None
     assert mismatches(populated(), adopted) == []
 
 
+def test_password_hashes_with_different_salts_cause_no_mismatch_but_a_missed_change_does() -> None:
+    """etcd 3.4 salts a password on each member separately, and members can take over its data directories."""
+    one, other = populated(), populated()
+    one.auth.change_password("fig", b"hash with one salt")
+    assert mismatches(one, other) == ["auth"]
+    other.auth.change_password("fig", b"hash with another salt")
+    assert mismatches(one, other) == []
+
+
 def test_a_capture_changes_no_state_and_ignores_later_entries() -> None:
     machine = populated()
     expected = hashes(machine)
