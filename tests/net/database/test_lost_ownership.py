@@ -11,6 +11,7 @@ import trio
 import tercet
 from tercet.net.client import Client
 from tercet.net.client.watch import Watch
+from tercet.net.database import guard
 
 from .world import Setting, with_cluster
 
@@ -149,6 +150,27 @@ def test_scope_raises_when_it_is_evicted_while_its_body_blocks(scope: str, evict
                 async with SCOPES[scope](db):
                     setting.start("operator", lambda operator: evict(operator, eviction))
                     block(setting, 1)
+
+    with_cluster(test)
+
+
+def test_job_is_not_reported_done_when_its_claim_is_lost_just_before_completion(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    confirm_key = guard.confirm_key
+
+    async def confirm_then_delete(client: Client, owned: guard.OwnedKey) -> None:
+        await confirm_key(client, owned)
+        await client.delete(owned.key)
+
+    monkeypatch.setattr(guard, "confirm_key", confirm_then_delete)
+
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            with pytest.raises(tercet.LeaseLost):
+                async with take_job(db):
+                    pass
+            assert await db.queue("x").size() == 1
 
     with_cluster(test)
 
