@@ -50,7 +50,10 @@ _PASSING: Final = frozenset(
     )
 }  # fmt: skip
 #: Refusals that tell of a lease that has ended, which clocks that leap do at any time.
-_ENDED: Final = (rpc_errors.LEASE_NOT_FOUND, rpc_errors.MUTEX_SESSION_EXPIRED)
+_ENDED: Final = (
+    rpc_errors.LEASE_NOT_FOUND, rpc_errors.MUTEX_SESSION_EXPIRED, rpc_errors.ELECTION_NOT_LEADER,
+    rpc_errors.ELECTION_NO_LEADER,
+)  # fmt: skip
 
 
 class Doubt(Exception):
