@@ -310,7 +310,9 @@ class _Scope:
     async def leave(self, error: BaseException | None) -> None:
         """Exit the scope after a body that raised ``error``, or None. Raise only the scope's own error."""
         self._in_body, self._body_failed = False, error is not None
-        cancelled_by_others = self._body_cancelled and self._owner.uncancel() > self._earlier_cancellations
+        if self._body_cancelled:
+            self._owner.uncancel()
+        cancelled_by_others = self._owner.cancelling() > self._earlier_cancellations
         self._thread.on_trio(self._leave.set)
         await self._held.wait()
         if cancelled_by_others and isinstance(error, asyncio.CancelledError):

@@ -245,3 +245,17 @@ def test_cancelled_connect_leaves_no_thread() -> None:
     before = set(threading.enumerate())
     asyncio.run(main())
     assert not [thread for thread in set(threading.enumerate()) - before if thread.name == "tercet"]
+
+
+@bridged
+async def test_scope_that_is_lost_during_a_cancellation_does_not_swallow_it(
+    service: Service, proxy: Any
+) -> None:
+    """The cancellation may be that of an enclosing lock, which cancels its body only once."""
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as timeout, proxy.scope():
+            timeout.reschedule(0)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                service.lose()
