@@ -8,7 +8,7 @@ from tercet.core.errors import Rejected
 
 from ..client.client import Client
 from ..client.values import Compare, Get, GetResult, Operation
-from .line import Held
+from .line import Held, owned_key
 from .text import decode
 
 __all__ = ["Conflict", "write_if"]
@@ -44,12 +44,12 @@ async def write_if(
         done = await client.txn(conditions, operations, repeatable=repeatable)
         return done.header.revision if done.succeeded else 0
     done = await client.txn(
-        [*conditions, held.is_held()], operations, [Get(held.key)], repeatable=repeatable
+        [*conditions, *held.conditions()], operations, [Get(held.key)], repeatable=repeatable
     )
     if done.succeeded:
         return done.header.revision
     [found] = done.responses
     assert isinstance(found, GetResult)
-    if not found.kvs or found.kvs[0].create_revision != held.revision:
+    if not any(map(owned_key(held).matches, found.kvs)):
         raise Conflict(f"{decode(held.key)!r} is not held at revision {held.revision} any more")
     return 0

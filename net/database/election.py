@@ -33,7 +33,7 @@ class Office(Held):
     async def proclaim(self, value: str | bytes) -> None:
         """Tell everybody something else. Raises ``Conflict`` when somebody else leads by now."""
         put = Put(self.key, encode(value), self.lease.id)
-        if not (await self._client.txn([self.is_held()], [put], repeatable=True)).succeeded:
+        if not (await self._client.txn(self.conditions(), [put], repeatable=True)).succeeded:
             raise Conflict(f"{decode(self.key)!r} leads no more")
 
 

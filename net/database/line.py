@@ -65,8 +65,15 @@ class Held:
         return f"<{decode(self.key)} held at revision {self.revision}, {self.lease!r}>"
 
     def is_held(self) -> Compare:
-        """The condition that it is still held, for a transaction."""
+        """Return the condition that the key has not been deleted; see ``conditions``."""
         return Compare.create_revision(self.key, "=", self.revision)
+
+    def conditions(self) -> list[Compare]:
+        """Return the conditions of a fenced write: the key was not deleted, and still has its lease.
+
+        Waiters ignore a key that was overwritten without its lease, so the next holder may have started.
+        """
+        return [self.is_held(), Compare.lease(self.key, "=", self.lease.id)]
 
 
 def owned_key(held: Held) -> OwnedKey:

@@ -85,7 +85,7 @@ class Queue(Generic[AnyStr]):
                 yield job
             key = self._jobs + job.key[len(self._claims) :]
             done = await self._client.txn(
-                [job.is_held()], [Delete(key), Delete(job.key)], [Get(key, count_only=True)], repeatable=True
+                job.conditions(), [Delete(key), Delete(job.key)], [Get(key, count_only=True)], repeatable=True
             )
             # A retry of a successful attempt also fails the comparison, but then the job is gone.
             if any(isinstance(found, GetResult) and found.count for found in done.responses):
@@ -101,8 +101,8 @@ class Queue(Generic[AnyStr]):
     async def _first_free(self) -> tuple[tuple[bytes | None, int], int]:
         """The first job that nobody does, or None, and the revision: any change is worth another look."""
         start, end = below(self._claims)
-        claims = await self._client.get(start, range_end=end, keys_only=True)
-        taken = {row.key[len(self._claims) :] for row in claims.kvs}
+        claims = await self._client.get(start, range_end=end)  # etcd 3.7 omits leases with ``keys_only``
+        taken = {row.key[len(self._claims) :] for row in claims.kvs if row.lease}
         start, end = below(self._jobs)
         jobs = await self._client.get(start, range_end=end, keys_only=True, limit=len(taken) + 1)
         numbers = (row.key[len(self._jobs) :] for row in jobs.kvs)
@@ -110,12 +110,15 @@ class Queue(Generic[AnyStr]):
         return (next((number for number in numbers if number not in taken), None), revision), revision
 
     async def _try(self, number: bytes, lease: Lease) -> Job[AnyStr] | None:
-        """Claim a job; None when it is another's by now, or done."""
+        """Claim a job. Return None if it is done or has a claim; a claim without a lease is deleted."""
         job, claim = self._jobs + number, self._claims + number
         free = [Compare.create_revision(job, ">", 0), Compare.create_revision(claim, "=", 0)]
         looks: list[Operation] = [Get(job), Get(claim)]
         done = await self._client.txn(free, [Put(claim, b"", lease.id), *looks], looks, repeatable=True)
         jobs, claims = (look for look in done.responses if isinstance(look, GetResult))
+        if claims.kvs and not claims.kvs[0].lease:  # it was overwritten, and would never expire
+            unchanged = Compare.mod_revision(claim, "=", claims.kvs[0].mod_revision)
+            await self._client.txn([unchanged], [Delete(claim)], repeatable=True)
         if not claims.kvs or claims.kvs[0].lease != lease.id:
             return None
         held = Held(claim, claims.kvs[0].create_revision, lease)

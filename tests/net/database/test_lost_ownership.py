@@ -245,3 +245,40 @@ def test_replaced_registry_entry_returns_only_after_its_replacement_leaves() -> 
             assert await db.registry("x").instances() == {"web": "blue"}
 
     with_cluster(test)
+
+
+@pytest.mark.parametrize("eviction", EVICTIONS)
+def test_evicted_leader_can_neither_write_nor_proclaim(eviction: str) -> None:
+    async def test(setting: Setting) -> None:
+        async def write(txn: tercet.Transaction) -> None:
+            txn.put("data", "stale")
+
+        async with setting.connect() as db:
+            with pytest.raises(tercet.LeaseLost):
+                async with db.election("x").campaign("me", ttl=TTL) as office:
+                    with trio.CancelScope(shield=True):  # like a holder whose watch is late
+                        await evict(db, eviction)
+                        with pytest.raises(tercet.Conflict, match="not held"):
+                            await db.put("data", "stale", held=office)
+                        with pytest.raises(tercet.Conflict, match="not held"):
+                            await db.transaction(write, held=office)
+                        with pytest.raises(tercet.Conflict):
+                            await office.proclaim("back")
+
+    with_cluster(test)
+
+
+@pytest.mark.parametrize("eviction", EVICTIONS)
+def test_job_of_an_evicted_worker_is_delivered_again_with_a_higher_token(eviction: str) -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            await db.queue("x").put("job")
+            with pytest.raises(tercet.LeaseLost):
+                async with db.queue("x").take(ttl=TTL) as first:
+                    await evict(db, eviction)
+            with db._client.world.clock.timeout(5):
+                async with db.queue("x").take(ttl=TTL) as second:
+                    assert second.revision > first.revision
+            assert await db.queue("x").size() == 0
+
+    with_cluster(test)
