@@ -17,7 +17,7 @@ from .code import codes_of
 from .codec import Codec, classes_in, json_writer, refuse_keys, sorting_sets
 from .declare import Field, Method, StateMachine
 from .depth import limit_depth
-from .outside import refuse_outside
+from .outside import refuse_outside, reject_varying_defaults
 from .source_lint import lint_source
 
 __all__ = ["Definition", "Function", "Scalar", "definition_of"]
@@ -139,6 +139,9 @@ class Definition:
         for graph, replicated in graphs:
             for function in graph.functions:
                 refuse_outside(function)
+                reject_varying_defaults(function)
+            for kind in graph.classes:
+                reject_varying_defaults(kind)
             lint_source(graph, replicated=replicated)
 
     def _add_field(self, name: str, kind: Any, default: Any) -> None:

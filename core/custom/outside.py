@@ -7,13 +7,17 @@ state and hash seed.
 
 from __future__ import annotations
 
+import ast
 import dis
 import re
+import sys
 from collections.abc import Callable, Iterator
-from types import CodeType, ModuleType
+from functools import lru_cache
+from inspect import getsourcefile, getsourcelines
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-__all__ = ["refuse_outside"]
+__all__ = ["parse_definition", "refuse_outside", "reject_varying_defaults"]
 
 _ANSWER: Final = "every member would get another answer. Let the caller pass it in"
 _DEEP: Final = "Python counts levels otherwise on every member. Count them yourself"
@@ -32,12 +36,56 @@ _RULES: Final = (
 
 def refuse_outside(function: Callable[..., Any]) -> None:
     """Raise ``TypeError`` for a method that calls what is not the same, or not quick, on every member."""
-    for name, line in _calls(function.__code__, {**_builtins(function), **function.__globals__}):
+    _reject_calls(function.__qualname__, function.__code__, {**_builtins(function), **function.__globals__})
+
+
+def reject_varying_defaults(owner: type | FunctionType) -> None:
+    """Raise ``TypeError`` if the default of a field or parameter of ``owner`` differs between members.
+
+    Examples are ``now: float = time.time()`` and ``field(default_factory=uuid4)``. Neither is part of the
+    bytecode of a function, so this check needs the source, and does nothing without it.
+    """
+    tree = parse_definition(owner if isinstance(owner, type) else owner.__code__)
+    if isinstance(tree, ast.ClassDef) and owner.__module__ in sys.modules:
+        defaults = [one.value for one in tree.body if isinstance(one, ast.AnnAssign)]
+        names = vars(sys.modules[owner.__module__])
+    elif isinstance(tree, ast.FunctionDef) and isinstance(owner, FunctionType):
+        defaults = [*tree.args.defaults, *tree.args.kw_defaults]
+        names = owner.__globals__
+    else:
+        return
+    for default in filter(None, defaults):
+        code = compile(ast.Expression(default), getsourcefile(owner) or "", "eval")  # inspected, never run
+        _reject_calls(f"a default in {owner.__qualname__}", code, names)
+
+
+def parse_definition(owner: type | CodeType) -> ast.ClassDef | ast.FunctionDef | None:
+    """Return the syntax tree of a class or function, with the lines of its file; None without source."""
+    if isinstance(owner, type):
+        return _parse(owner, owner.__name__, "")
+    return _parse(owner, owner.co_name, owner.co_filename)  # code objects of different files may be equal
+
+
+@lru_cache
+def _parse(owner: Any, name: str, file: str) -> ast.ClassDef | ast.FunctionDef | None:
+    try:
+        lines, first = getsourcelines(owner)
+        indented = lines[0][0].isspace()
+        module = ast.parse("if 1:\n" * indented + "".join(lines))
+    except (OSError, SyntaxError, TypeError):
+        return None
+    ast.increment_lineno(module, first - 1 - indented)
+    found = (one for one in ast.walk(module) if isinstance(one, ast.ClassDef | ast.FunctionDef))
+    return next((one for one in found if one.name == name), None)
+
+
+def _reject_calls(subject: str, code: CodeType, names: dict[str, Any]) -> None:
+    for name, line in _calls(code, names):
         why = next((text for pattern, text in _RULES if re.fullmatch(pattern, name)), "")
         if why:
-            place = f"{function.__code__.co_filename.rpartition('/')[2]}, line {line}"
+            place = f"{code.co_filename.rpartition('/')[2]}, line {line}"
             name = re.sub(r"^(builtins|_?io)\.", "", name)
-            raise TypeError(f"{function.__qualname__} uses {name} ({place}): {why}")
+            raise TypeError(f"{subject} uses {name} ({place}): {why}")
 
 
 def _builtins(function: Callable[..., Any]) -> dict[str, Any]:
@@ -55,7 +103,7 @@ def _calls(code: CodeType, names: dict[str, Any]) -> Iterator[tuple[str, int]]:
         if path:
             yield path, line
             path = ""
-        if step is not None and step.opname == "LOAD_GLOBAL" and step.argval in names:
+        if step is not None and step.opname in ("LOAD_GLOBAL", "LOAD_NAME") and step.argval in names:
             path = _full_name(names[step.argval])
             line = step.positions.lineno or 0 if step.positions is not None else 0
     for constant in code.co_consts:

@@ -16,13 +16,13 @@ from __future__ import annotations
 import ast
 import sys
 from collections.abc import Iterator
-from functools import lru_cache
-from inspect import getattr_static, getsourcelines
-from types import CodeType, FunctionType, ModuleType
+from inspect import getattr_static
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from .call_graph import CallGraph, nested_code
 from .declare import Field
+from .outside import parse_definition
 
 __all__ = ["lint_source"]
 
@@ -54,7 +54,8 @@ def lint_source(graph: CallGraph, *, replicated: bool) -> None:
     Args:
         replicated: False for a query, which only must not write to shared state.
     """
-    trees = {one: tree for one in graph.functions if (tree := _parse(one.__code__)) is not None}
+    parsed = {one: parse_definition(one.__code__) for one in graph.functions}
+    trees = {one: tree for one, tree in parsed.items() if isinstance(tree, ast.FunctionDef)}
     sets = _BuiltinSets(graph, trees) if replicated else None
     for function, tree in trees.items():
         findings = list(_shared_state(graph, function, tree))
@@ -65,23 +66,6 @@ def lint_source(graph: CallGraph, *, replicated: bool) -> None:
             file = function.__code__.co_filename.rpartition("/")[2]
             place = f"{file}, line {getattr(node, 'lineno', '?')}"
             raise TypeError(f"{graph.root.__qualname__} ({place}) {text}")
-
-
-def _parse(code: CodeType) -> ast.FunctionDef | None:
-    return _parse_cached(code, code.co_filename)  # code objects of different files may compare equal
-
-
-@lru_cache
-def _parse_cached(code: CodeType, file: str) -> ast.FunctionDef | None:
-    try:
-        lines, first = getsourcelines(code)
-        indented = lines[0][0].isspace()
-        module = ast.parse("if 1:\n" * indented + "".join(lines))
-    except (OSError, SyntaxError):
-        return None
-    ast.increment_lineno(module, first - 1 - indented)
-    found = (one for one in ast.walk(module) if isinstance(one, ast.FunctionDef) and one.name == code.co_name)
-    return next(found, None)
 
 
 def _name(node: ast.AST | None) -> str:
@@ -182,7 +166,7 @@ class _BuiltinSets:
             if isinstance(node, ast.Call):
                 name, has_key = _name(node.func), any(one.arg == "key" for one in node.keywords)
                 if name in _UNORDERED and not has_key:
-                    harmless += node.args
+                    harmless += [one for one in node.args if name != "sum" or _yields_integers(one)]
                 elif name in _ORDERED or name in _UNORDERED:
                     used = [] if node in harmless else node.args
                 elif name == "pop" and isinstance(node.func, ast.Attribute):
@@ -307,6 +291,14 @@ class _BuiltinSets:
         if name == "defaultdict" and call.args and _name(call.args[0]) in ("set", "frozenset"):
             return 2
         return self._levels.get(("()", name), 0) if self._calls_own(call) else 0
+
+
+def _yields_integers(node: ast.expr) -> bool:
+    """Return whether a comprehension visibly yields integers. A sum of floats depends on their order."""
+    match getattr(node, "elt", None):
+        case ast.Constant(int()) | ast.Compare() | ast.Call(ast.Name("len" | "int")):
+            return True
+    return False
 
 
 def _around(level: int) -> int:

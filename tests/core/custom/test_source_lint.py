@@ -68,6 +68,7 @@ def write(folder: Path, body: str, kind: str = "command") -> str:
     "return first(set(names))",
     "return [*unique(names)]",
     "room = Room()\nroom.tags.update(names)\nreturn room.tags.pop()",
+    "return sum(float(name) for name in set(names))",
     "found = defaultdict(set)\nfor key, some in found.items(): some.pop()",
 ])  # fmt: skip
 def test_the_order_of_a_builtin_set_is_rejected(tmp_path: Path, body: str) -> None:
@@ -102,6 +103,7 @@ def test_other_dependencies_on_the_member_are_rejected(
     "return sorted(name for name in set(names)), any(name in COLORS for name in names), first(names)",
     "self.groups.setdefault('a', set()).add('b')\nreturn [key for key in self.groups]",
     "self.groups['a'] = set()\nreturn [f'{key}' for key, some in self.groups.items()]",
+    "return sum(1 for name in set(names)), sum(len(name) for name in set(names)), sum({1, 2})",
     "SEEN = []\nSEEN.append(datetime.fromtimestamp(0, UTC))",
     "try: pass\nexcept KeyError: pass\nexcept Exception: raise tercet.Rejected('no')",
 ])  # fmt: skip
@@ -115,3 +117,44 @@ def test_an_assert_is_rejected_by_a_member_that_would_skip_it(tmp_path: Path) ->
     load = f"from tercet.net.startup.machine_files import find_machines; find_machines([{place!r}])"
     done = subprocess.run([sys.executable, "-B", "-O", "-c", load], capture_output=True, text=True)
     assert "has an assert, which python -O skips" in done.stderr
+
+
+_DEFAULTS = """
+import msgspec, random, time, uuid, tercet
+from dataclasses import dataclass, field
+
+@dataclass
+class Job:
+    id: uuid.UUID = {job}
+
+class Stamp(msgspec.Struct):
+    at: float = {stamp}
+
+class Pool(tercet.StateMachine):
+    seed: float = {seed}
+
+    @tercet.command
+    def act(self, stamp: Stamp, now: float = {now}, *, until: float = {until}):
+        return Job()
+"""
+_CONSTANTS = {"job": "uuid.UUID(int=0)", "stamp": "0.0", "seed": "0.0", "now": "0.0", "until": "0.0"}
+
+
+@pytest.mark.parametrize(("defaults", "text"), [
+    ({"job": "field(default_factory=uuid.uuid4)"}, r"a default in Job uses uuid.uuid4 \(linted.py, line 7"),
+    ({"stamp": "msgspec.field(default_factory=time.time)"}, "a default in Stamp uses time.time"),
+    ({"seed": "random.random()"}, "a default in Pool uses random.random"),
+    ({"now": "time.time()"}, r"a default in Pool.act uses time.time \(linted.py, line 16"),
+    ({"until": "time.time() + 5"}, "a default in Pool.act uses time.time"),
+])  # fmt: skip
+def test_a_default_that_differs_between_members_is_rejected(
+    tmp_path: Path, defaults: dict[str, str], text: str
+) -> None:
+    (tmp_path / "linted.py").write_text(_DEFAULTS.format_map(_CONSTANTS | defaults))
+    with pytest.raises(ValueError, match=text):
+        find_machines([f"{tmp_path}/linted.py:Pool"])
+
+
+def test_constant_defaults_are_accepted(tmp_path: Path) -> None:
+    (tmp_path / "linted.py").write_text(_DEFAULTS.format_map(_CONSTANTS))
+    assert find_machines([f"{tmp_path}/linted.py:Pool"])
