@@ -114,7 +114,16 @@ def test_requests_of_several_clients_share_entries_and_each_call_has_its_own_out
                 with pytest.raises(tercet.Rejected, match=r"^it\? Be certain$"):
                     await db.call(Ledger.note, "it?")
 
+        async def keep_member_busy() -> None:
+            """Requests share an entry only if they arrive in one loop iteration, as on a loaded member."""
+            while len(counts) < 300:
+                setting.sim.pause("n1")
+                await setting.sim.sleep(0.005)
+                setting.sim.resume("n1")
+                await setting.sim.sleep(0.0001)
+
         async with trio.open_nursery() as programs:
+            programs.start_soon(keep_member_busy)
             for _ in range(20):
                 programs.start_soon(use_a_client)
         assert sorted(counts) == list(range(1, 301))
