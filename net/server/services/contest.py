@@ -11,6 +11,7 @@ own key while it waits, too, and gives up at once when that goes.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
@@ -20,6 +21,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..call import UnaryHandler
+from ..inner_call import HeardCall
 from .changes import Changes
 from .inner import begin, perform
 from .member import Member
@@ -74,10 +76,13 @@ class Contest:
     async def enter(
         self, name: bytes, lease: int, value: bytes, metadata: Mapping[str, str]
     ) -> Entrant:
-        """Put the contender's key, unless it is there already. Raises ``RpcError``.
+        """Put the contender's key unless it exists, and return the contender's position.
 
-        Who gives up meanwhile is cancelled when the key is there, by ``wait_for_turn``, which takes it away:
-        otherwise it would hold up the others until its lease ends.
+        A cancelled call returns immediately. If its put commits later, the key is deleted again, because it
+        would block the other contenders until its lease expires.
+
+        Raises:
+            RpcError: The transaction failed; after a timeout, the key may exist.
         """
         prefix, _ = prefix_of(name)
         key = prefix + b"%x" % lease
@@ -86,8 +91,29 @@ class Contest:
             success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))],
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
         )
-        with trio.CancelScope(shield=True):
-            response = await self.txn(request, metadata)
+        finished, cancelled = trio.Event(), False
+
+        def on_finished(call: HeardCall) -> None:
+            finished.set()
+            if cancelled and call.error is None:
+                late = rpc.TxnResponse.FromString(call.response)
+                if late.succeeded:
+                    entrant = Entrant(prefix, key, late.header.revision, late.header, None)
+                    with suppress(RpcError):  # the key then expires with its lease
+                        self._withdraw(entrant, metadata)
+
+        call = HeardCall(request.SerializeToString(), metadata, on_finished)
+        self.calls.txn(call)
+        try:
+            await finished.wait()
+        except trio.Cancelled:
+            cancelled = True
+            if call.answered:
+                on_finished(call)
+            raise
+        if call.error is not None:
+            raise call.error
+        response = rpc.TxnResponse.FromString(call.response)
         if response.succeeded:
             return Entrant(prefix, key, response.header.revision, response.header, None)
         found = response.responses[0].response_range.kvs[0]

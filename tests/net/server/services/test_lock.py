@@ -203,6 +203,31 @@ def test_who_gives_up_while_it_enters_makes_room() -> None:
     with_desk(test)
 
 
+def test_cancelled_lock_request_ends_although_its_put_never_completes() -> None:
+    async def test(desk: Desk, nursery: trio.Nursery) -> None:
+        grant(desk, 1)
+        desk.member.held = []
+        ended = trio.Event()
+
+        async def request_and_cancel() -> None:
+            async with trio.open_nursery() as clients:
+                lock(desk, clients, 1)
+                await settle(desk)
+                clients.cancel_scope.cancel()
+            ended.set()
+
+        nursery.start_soon(request_and_cancel)
+        for _ in range(3):
+            await settle(desk)
+        ended_before_commit = ended.is_set()
+        await desk.member.go_on()
+        await settle(desk)
+        assert ended_before_commit
+        assert keys(desk) == []
+
+    with_desk(test)
+
+
 def test_a_last_look_that_fails_gives_no_lock_and_makes_room() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 1)
