@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
-# Expected: output_percentile_distribution(file, ratio) divides all that it prints by the ratio, so that microseconds are shown
-#   as milliseconds; the Java library, whose format this is, does.
-# Happens: the values, the mean and the maximum are divided, the standard deviation is not. A plot or a script that reads the
-#   footer of the .hgrm file gets a deviation a thousand times too large, beside a mean that is right.
-# So: print the footer yourself, or divide get_stddev() before you compare.
+# Software: hdrhistogram 0.10.8 (Python)
+# Expected: output_percentile_distribution(file, ratio) divides every printed value by the ratio, for example to show
+#   microseconds as milliseconds. The Java library, which defines the format, does so.
+# Observed: The values, the mean and the maximum are divided, but the standard deviation is not.
+# Impact: A plot or script that reads the footer of the .hgrm file gets a correct mean and a standard deviation that is
+#   1,000 times too large.
+# Workaround: Print the footer yourself, or divide get_stddev() before comparing.
 set -euo pipefail
-folder=$(mktemp -d); trap 'rm -rf "$folder"' EXIT
-python3 -m venv "$folder/env" && "$folder/env/bin/pip" install -q --disable-pip-version-check hdrhistogram==0.10.8 || exit 2
+workdir=$(mktemp -d); trap 'rm -rf "$workdir"' EXIT
+python3 -m venv "$workdir/env" && "$workdir/env/bin/pip" install -q --disable-pip-version-check hdrhistogram==0.10.8 || exit 2
 
-"$folder/env/bin/python" - <<'PYTHON'
+"$workdir/env/bin/python" - <<'PYTHON'
 import io, re, sys
 from hdrh.histogram import HdrHistogram
 
@@ -20,6 +22,6 @@ histogram.output_percentile_distribution(written, 1000.0)
 mean, deviation = map(float, re.search(rb"Mean += +([\d.]+), StdDeviation += +([\d.]+)", written.getvalue()).groups())
 print(f"hdrhistogram 0.10.8: 1 ms and 3 ms in milliseconds: mean {mean}, deviation {deviation}")
 if not (1.9 < mean < 2.1 and 900 < deviation < 1100):
-    sys.exit("changed")
-print("seen: the deviation is not divided by the ratio")
+    sys.exit("behavior changed")
+print("reproduced: the standard deviation is not divided by the ratio")
 PYTHON

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
-# Expected: equal dataclass instances have equal encodings, and decoding and encoding again fills in a missing default.
-# Happens: if the input lacks a field that has a plain default, the decoded instance equals one from the constructor, but the
-#   encoder omits that field, even with order="deterministic". The decoder leaves the default to the class attribute and the
-#   encoder reads only the instance. With slots=True the field is encoded.
-# So: do not hash or compare msgspec's encoding of decoded dataclasses. Read the fields with getattr, or use slots=True.
+# Software: msgspec 0.23.0
+# Expected: Equal dataclass instances have equal encodings, and decoding and encoding again fills in a missing default.
+# Observed: If the input lacks a field that has a plain default, the decoded instance equals one from the constructor,
+#   but the encoder omits that field, even with order="deterministic". The decoder leaves the default to the class
+#   attribute and the encoder reads only the instance. With slots=True the field is encoded.
+# Workaround: Do not hash or compare msgspec's encoding of decoded dataclasses. Read the fields with getattr, or use
+#   slots=True.
 set -euo pipefail
 version=0.23.0
-folder=$(mktemp -d); trap 'rm -rf "$folder"' EXIT; cd "$folder"
+workdir=$(mktemp -d); trap 'rm -rf "$workdir"' EXIT; cd "$workdir"
 python3 -m venv venv && venv/bin/pip install -q "msgspec==$version" || exit 2
 
 venv/bin/python - <<'PYTHON'
@@ -27,6 +29,6 @@ plain, slotted = encodings(False), encodings(True)
 print(f"msgspec {msgspec.__version__}, decoded and constructed: {plain}; with slots: {slotted}")
 whole = '{"count":1,"label":"none"}'
 if plain != ['{"count":1}', whole] or slotted != [whole, whole]:
-    sys.exit("changed")
-print("seen: two equal dataclass instances have different encodings")
+    sys.exit("behavior changed")
+print("reproduced: two equal dataclass instances have different encodings")
 PYTHON

@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# Expected: a library that offers a pytest plugin through an entry point has the asserts of that plugin's module rewritten, as
-#   pytest's documentation says of plugins. Programs that are tested and import the library run it as it is.
-# Happens: every module of the distribution is rewritten and compiled anew, in every test session on a machine that has it
-#   installed, whether the plugin is used, unused, or switched off with `-p no:NAME`. Code with many asserts becomes slower under
-#   pytest alone (a simulation of ours by a quarter), and only from a wheel: an editable install lists no files, so its author
-#   does not see it.
-# So: measure the installed wheel under pytest; write PYTEST_DONT_REWRITE into the docstrings of hot modules, or let the plugin
-#   take its package off the list.
+# Software: pytest 9.2.0, with anyio 4.16.0 as the example library
+# Expected: If a library registers a pytest plugin through an entry point, pytest rewrites the asserts in the plugin
+#   module, as documented. Code under test that imports the library runs it unmodified.
+# Observed: pytest rewrites and recompiles every module of the distribution, in every test session on a host where it is
+#   installed, whether the plugin is used, unused or disabled with `-p no:NAME`.
+# Impact: Code with many asserts is slower under pytest only (by 25% for one of our simulations). This affects only
+#   wheel installs: an editable install lists no files, so the library's author does not notice.
+# Workaround: Benchmark the installed wheel under pytest. Add PYTEST_DONT_REWRITE to the docstrings of hot modules, or
+#   have the plugin remove its package from the rewrite list.
 set -euo pipefail
-folder=$(mktemp -d); trap 'rm -rf "$folder"' EXIT
-python3 -m venv "$folder/env" && "$folder/env/bin/pip" install -q --disable-pip-version-check pytest==9.2.0 anyio==4.16.0 || exit 2
-cd "$folder"
+workdir=$(mktemp -d); trap 'rm -rf "$workdir"' EXIT
+python3 -m venv "$workdir/env" && "$workdir/env/bin/pip" install -q --disable-pip-version-check pytest==9.2.0 anyio==4.16.0 || exit 2
+cd "$workdir"
 cat > test_loader.py <<'END'
 def test_loader():
     import anyio.streams.buffered  # not the plugin, which is anyio.pytest_plugin
@@ -22,7 +23,7 @@ alone=$(env/bin/python -c 'import test_loader; test_loader.test_loader()' | load
 used=$(env/bin/pytest -s -q test_loader.py | loader)
 off=$(env/bin/pytest -s -q -p no:anyio test_loader.py | loader)
 
-echo "pytest 9, anyio 4: anyio.streams.buffered is loaded by $alone alone, by $used under pytest, by $off without the plugin"
+echo "pytest 9, anyio 4, loader of anyio.streams.buffered: without pytest: $alone; under pytest: $used; with the plugin disabled: $off"
 [ "$alone" = SourceFileLoader ] && [ "$used" = AssertionRewritingHook ] && [ "$off" = AssertionRewritingHook ] ||
-    { echo "changed"; exit 1; }
-echo "seen: a plugin's whole distribution has its asserts rewritten"
+    { echo "behavior changed"; exit 1; }
+echo "reproduced: pytest rewrites the asserts of a plugin's whole distribution"
