@@ -128,7 +128,7 @@ $(TOOLS)/vip-manager/.installed:
 
 # Python for browsers, for the pages that answer "what if?" by themselves.
 $(TOOLS)/browser/.installed: | $(VENV)/.dev-installed
-	@if command -v npm >/dev/null; then $(BIN)/python -m tercet.reports.browser_core $(TOOLS)/browser && touch $@; fi
+	@if command -v npm >/dev/null; then $(BIN)/python -m tercet.reports.player.pyodide_bundle $(TOOLS)/browser && touch $@; fi
 
 etcd-suite: $(VENV)/.run-installed debian
 	$(BIN)/python tests/upstream/suite.py $(SUITE_ARGS)

@@ -3,7 +3,7 @@
 Members that apply one entry differently diverge without an error. Every change to the effect or the result of
 an entry therefore gets a new apply version, and a build keeps the behavior of each version that it supports.
 A cluster starts at version 1. Once every member supports a newer one, the leader
-(``net.upkeep.apply_version``) appends an ``APPLY_VERSION`` entry, and all later entries are applied under
+(``net.background.apply_version``) appends an ``APPLY_VERSION`` entry, and all later entries are applied under
 that version. The version never decreases. It is independent of the etcd version in ``core.versions``.
 
 CONTRIBUTING.md has the procedure for adding a version.

@@ -13,8 +13,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from .mvcc.incremental import Steps
 from .mvcc.record import Delta
-from .mvcc.steps import Steps
 from .rpc_errors import RpcError
 
 __all__ = ["COUNTED_BY_V2", "HEADER", "Command", "Handled", "Outcome", "encode_command"]

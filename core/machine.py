@@ -20,30 +20,30 @@ from typing import Final
 import msgspec
 from google.protobuf.message import DecodeError
 
-from . import rpc_errors, whole
+from . import rpc_errors, serialize
 from .alarms import Alarm, Alarms
 from .apply_version import INTRODUCED_IN, ApplyVersion
 from .auth.commands import AUTH_COMMANDS, AuthCommands, refusal, unwrap
 from .auth.store import AuthStore
 from .auth.values import NOBODY
 from .command import COUNTED_BY_V2, HEADER, Command, Handled, Outcome, encode_command
-from .custom.definition import Definition
-from .custom.machines import Machines
 from .errors import CannotApply, Corruption
 from .lease.commands import LeaseCommands
 from .lease.lessor import Lessor
 from .members import Members
-from .mvcc.checks import check_compaction
+from .mvcc.counters import Tally
 from .mvcc.evaluate import evaluate_delete, evaluate_put, evaluate_txn
-from .mvcc.pages import answer_in_pages, answer_in_slices, range_is_long
+from .mvcc.incremental import PAGE_KEYS, Steps, begun, finish
+from .mvcc.pagination import answer_in_pages, answer_in_slices, range_is_long
 from .mvcc.ranges import answer_range
 from .mvcc.record import Delta, Event, Record
-from .mvcc.steps import PAGE_KEYS, Steps, begun, finish
 from .mvcc.store import Store
-from .mvcc.tally import Tally
+from .mvcc.validate import check_compaction
 from .raft.types import Entry, EntryKind, decode_conf_change
 from .rpc_errors import RpcError
 from .state_hash import Captures
+from .statemachine.definition import Definition
+from .statemachine.registry import Machines
 from .v2.store import V2Store
 from .versions import Versions
 from .wire.proto import machines_pb2 as machines
@@ -75,8 +75,12 @@ class Machine:
         self._alarms = Alarms(self.change)
         self.versions = Versions(self.change)
         self._leases = LeaseCommands(
-            self.store, self.lessor, self.tally,
-            change=self.change, advance=self._advance_in_pages, term=lambda: self.applied_term,
+            self.store,
+            self.lessor,
+            self.tally,
+            change=self.change,
+            advance=self._advance_in_pages,
+            term=lambda: self.applied_term,
         )
         self.members = Members(self.change)
         self.apply_version = ApplyVersion(self.members, self.change)
@@ -397,7 +401,7 @@ class Machine:
 
     def snapshot(self) -> bytes:
         """The whole state as bytes; equal states give equal bytes."""
-        return whole.pack(self)
+        return serialize.pack(self)
 
     @classmethod
     def restore(cls, data: bytes) -> Machine:
@@ -407,7 +411,7 @@ class Machine:
             Corruption: these bytes are no snapshot.
         """
         machine = cls()
-        whole.unpack_into(machine, data)
+        serialize.unpack_into(machine, data)
         return machine
 
 

@@ -36,9 +36,16 @@ from .wire.proto import internal_pb2 as internal
 from .wire.proto import rpc_pb2 as rpc
 
 __all__ = [
-    "LEARNERS_MAX", "MemberCommand", "MemberView", "Members", "added_member", "added_member_id",
+    "LEARNERS_MAX",
+    "MemberCommand",
+    "MemberView",
+    "Members",
+    "added_member",
+    "added_member_id",
     "bootstrap_entries",
-    "conf_change", "first_voters", "list_body",
+    "conf_change",
+    "first_voters",
+    "list_body",
 ]
 
 #: Learners that a cluster may have at once, as in etcd 3.4, unless who adds one says otherwise.

@@ -152,9 +152,7 @@ LEASE_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: lease alread
 LEASE_TTL_TOO_LARGE = RpcRejected(Status.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 MEMBER_NOT_FOUND = RpcRejected(Status.NOT_FOUND, "etcdserver: member not found")
 MEMBER_BAD_URLS = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid")
-MEMBER_NOT_LEARNER = RpcRejected(
-    Status.FAILED_PRECONDITION, "etcdserver: can only promote a learner member"
-)
+MEMBER_NOT_LEARNER = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: can only promote a learner member")
 MEMBER_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: member ID already exist")
 NOT_ENOUGH_STARTED = RpcRejected(
     Status.FAILED_PRECONDITION, "etcdserver: re-configuration failed due to not enough started members"
@@ -162,9 +160,7 @@ NOT_ENOUGH_STARTED = RpcRejected(
 LEARNER_NOT_READY = RpcRejected(
     Status.FAILED_PRECONDITION, "etcdserver: can only promote a learner member which is in sync with leader"
 )
-TOO_MANY_LEARNERS = RpcRejected(
-    Status.FAILED_PRECONDITION, "etcdserver: too many learner members in cluster"
-)
+TOO_MANY_LEARNERS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: too many learner members in cluster")
 PEER_URL_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists")
 REQUEST_TOO_LARGE = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: request is too large")
 TOO_MANY_REQUESTS = RpcRejected(Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")

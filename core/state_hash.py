@@ -1,4 +1,5 @@
-"""Hashes of the replicated state at one log index, for the corruption check (``net.upkeep.corruption``).
+"""Hashes of the replicated state at one log index, for the corruption check
+(``net.background.corruption_check``).
 
 Only the key-value store has a history that members can compare by revision (``mvcc.hashing``). Everything
 else must be compared at the same log index. A ``CAPTURE_STATE`` entry marks that index. A member that applies
@@ -21,11 +22,11 @@ import msgspec
 
 from .auth.values import User, encode_role
 from .command import Handled
-from .custom.canonical import CanonicalForm
-from .custom.definition import Definition
+from .mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, begun
 from .mvcc.record import Delta
-from .mvcc.steps import PAGE_BYTES, PAGE_KEYS, Steps, begun
-from .whole import Whole
+from .serialize import Whole
+from .statemachine.canonical import CanonicalForm
+from .statemachine.definition import Definition
 
 __all__ = ["CAPTURES_MAX", "Capture", "Captures", "ComponentHash", "hash_capture"]
 

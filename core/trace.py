@@ -18,7 +18,7 @@ from typing import TypeAlias
 import msgspec
 
 from .errors import Corruption, Rejected
-from .raft.starting import restart
+from .raft.initial_state import restart
 from .raft.state import Config, RaftState, state_digest
 from .raft.step import step
 from .raft.types import Effects, Entry, Event, HardState, SnapshotMeta

@@ -2,7 +2,7 @@
 
 The version is what all members can do. It rises when the last member has been upgraded, and falls by one
 minor step when a downgrade was asked for and the last member has been replaced; who decides that is
-``net.upkeep.versions``. It affects neither storage (``core.data_format``) nor what entries do
+``net.background.version_monitor``. It affects neither storage (``core.data_format``) nor what entries do
 (``core.apply_version``).
 """
 

@@ -3,8 +3,8 @@
 from random import Random
 
 import tercet
-from tercet.jepsen_like.history import Operation
-from tercet.sim.faults import LEADER, Fault
+from tercet.jepsen_like.history.format import Operation
+from tercet.sim.faults.catalog import LEADER, Fault
 
 ACCOUNTS = ("ada", "bob", "cyd")
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tercet.jepsen_like.experiment import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
 
 BANK = Path(__file__).with_name("bank.py")
 CARELESS = """
@@ -44,8 +44,6 @@ def test_carelessness_is_found(tmp_path: Path) -> None:
 def test_what_the_own_checker_finds_is_the_verdict(tmp_path: Path) -> None:
     file = tmp_path / "strict.py"
     file.write_text(BANK.read_text() + "\ndef judge(calls):\n    return f'{len(calls)} calls are too many'\n")
-    outcome, _ = carry_out(
-        Plan(seed=1, seconds=1.0, clients=2, pause_ms=100, profile=str(file), schedule=())
-    )
+    outcome, _ = carry_out(Plan(seed=1, seconds=1.0, clients=2, pause_ms=100, profile=str(file), schedule=()))
     assert (outcome.verdict, outcome.checker) == ("invalid", "own")
     assert "calls are too many" in outcome.reason

@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 
 from tercet.sim.commands import make_sim_group
-from tercet.sim.explorer.commands import explore_command
+from tercet.sim.model.commands import explore_command
 from tercet.sim.run import Experiment
 
-from .checking import check_history
+from .checkers.dispatch import check_history
 from .mutations import resolve_mutation
-from .workloads.mix import PROFILES, Workload
+from .workloads.kv import PROFILES, Workload
 
 __all__ = ["explore", "run"]
 

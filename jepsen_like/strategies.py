@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from tercet.sim.faults import KINDS, LEADER, SOME_CLIENTS, Fault, Kind, Schedule, kinds_named
+from tercet.sim.faults.catalog import KINDS, LEADER, SOME_CLIENTS, Fault, Kind, Schedule, kinds_named
 
 __all__ = ["faults", "schedules"]
 

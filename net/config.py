@@ -1,7 +1,7 @@
 """One member's configuration, with etcd's flag names in snake case.
 
 ``MemberConfig`` is the resolved value that ``net.member`` takes; where it comes from (flags, ``ETCD_*``
-variables, ``--config-file``) is ``net.flags``'s business.
+variables, ``--config-file``) is ``net.cli.server``'s business.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from tercet.core.custom.definition import Definition
+from tercet.core.statemachine.definition import Definition
 
 from .telemetry.log_rotation import Rotation
 from .tls.settings import ClientTls, TlsSettings
@@ -146,7 +146,7 @@ class MemberConfig:
     #: Of unanswered appends to one member; one may go beyond. It fits into a peer's queue; 0: no limit.
     max_inflight_bytes: int = 16_777_216
     #: Other bounds than usual where no flag sets them, by the names of fields of ``core.raft.Config``,
-    #: ``core.wire.http2_limits.Http2Limits``, ``net.loop.core_loop.Limits`` and ``FrontLimits``.
+    #: ``core.wire.http2.limits.Http2Limits``, ``net.node.core_loop.Limits`` and ``FrontLimits``.
     limits: Mapping[str, int] = field(default_factory=dict)
     #: Seed of everything this member draws by hash (election timeouts); drawn at start-up in production.
     seed: int = 0

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from .address import Address, read_url
-from .tls.checks import CertificateRefused, check_allowed
+from .connect_proxy import ask_for_tunnel
 from .tls.connection import TlsConnection
 from .tls.context import ClientCredentials
 from .tls.settings import ClientTls, TlsError
-from .tunnel import ask_for_tunnel
+from .tls.verify import CertificateRefused, check_allowed
 from .world import Connection, Listener, World
 
 __all__ = ["Address", "Dialer", "listen", "read_url"]

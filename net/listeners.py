@@ -14,8 +14,8 @@ from dataclasses import replace
 from urllib.parse import urlsplit
 
 from .config import MemberConfig
+from .connection_limits import Places, share_out
 from .dial import Address, listen, read_url
-from .places import Places, share_out
 from .tls.auto import with_certificate
 from .tls.context import CLIENT_PORT_PROTOCOLS, ServerCredentials
 from .tls.listener import TlsListener

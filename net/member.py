@@ -26,40 +26,40 @@ from tercet.core.raft.types import Unreachable
 from tercet.core.trace import Header
 from tercet.core.wire.peer import Refusal
 
+from .background.apply_version import ApplyVersionMonitor
+from .background.compactor import Compactor
+from .background.corruption_check import CorruptionCheck
+from .background.version_monitor import VersionWatch
 from .config import MemberConfig
 from .dial import Dialer
 from .listeners import Listeners, with_own_certificates
-from .node import Limits, Node
+from .node.node import Limits, Node
 from .peers.channel import Identity
 from .peers.metrics import peer_samples
 from .peers.server import PeerServer
 from .peers.snapshots import SnapshotDriver
 from .peers.transport import Peers
 from .server.call import Methods
-from .server.console.site import Console
-from .server.front import Front
-from .server.front_limits import front_limits
-from .server.http import make_http1_handler, make_metrics_handler, only_http
+from .server.console.handler import Console
+from .server.http.connection import make_http1_handler, make_metrics_handler, only_http
+from .server.limits import front_limits
+from .server.mux import Front
 from .server.services import Services, build_methods
 from .server.startup_gate import StartupGate
-from .server.v2.site import V2Site
-from .startup.adopt import adopt_etcd_directory
-from .startup.announcing import keep_version, log_soft_state, publish, publish_machines
+from .server.v2.router import V2Site
 from .startup.bootstrap import Start, plan_start
-from .startup.dns import discover
-from .startup.meeting import meet
+from .startup.discovery import meet
+from .startup.discovery_srv import discover
+from .startup.migrate import adopt_etcd_directory
+from .startup.publish import keep_version, log_soft_state, publish, publish_machines
 from .startup.recovery import recover
 from .startup.restore import check_restored
+from .storage.committer import Keeper
 from .storage.data_format import check_directory
-from .storage.keeper import Keeper
+from .telemetry.flight_recorder import Recorder
 from .telemetry.metrics import Metrics
-from .telemetry.recorder import Recorder
-from .telemetry.tracing import Tracer
+from .telemetry.trace_writer import Tracer
 from .tls.context import peer_client_tls
-from .upkeep.apply_version import ApplyVersionMonitor
-from .upkeep.compactor import Compactor
-from .upkeep.corruption import CorruptionCheck
-from .upkeep.versions import VersionWatch
 from .world import Connection, World
 
 __all__ = ["Running", "run_member"]
@@ -132,7 +132,13 @@ class _Member:
     """The parts of a member, made but not yet running."""
 
     def __init__(
-        self, world: World, config: MemberConfig, node: Node, peers: Peers, identity: Identity, start: Start,
+        self,
+        world: World,
+        config: MemberConfig,
+        node: Node,
+        peers: Peers,
+        identity: Identity,
+        start: Start,
         keeper: Keeper,
     ) -> None:
         self._keeper = keeper
@@ -142,7 +148,9 @@ class _Member:
         self._versions = VersionWatch(world, node, config.reported_version, config.downgrade_check_time)
         self._apply_version = ApplyVersionMonitor(world, node, config.max_apply_version)
         self._corruption = CorruptionCheck(
-            world, node, config.corrupt_check_time if config.machines else config.corrupt_check_time or 0.0,
+            world,
+            node,
+            config.corrupt_check_time if config.machines else config.corrupt_check_time or 0.0,
             config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0,
         )
         self._hints = start.peer_urls  # whom to dial until the log tells
@@ -194,9 +202,7 @@ class _Member:
         self._failed = False
 
     @classmethod
-    async def open(
-        cls, world: World, config: MemberConfig, start: Start, resources: ExitStack
-    ) -> _Member:
+    async def open(cls, world: World, config: MemberConfig, start: Start, resources: ExitStack) -> _Member:
         """Recover what the disk holds and build everything on it; ``resources`` closes what was opened."""
         identity = Identity(start.identity.cluster_id, start.identity.member_id)
         found = await recover(world, config, start, resources)

@@ -24,22 +24,22 @@ from tercet.core.data_format import DATA_FORMAT
 from tercet.core.errors import TercetError
 
 from .address import read_url
+from .cli.server.command_line import FlagError, Startup, UsageError, help_text, parse, usage_text
+from .command_hints import command
 from .config import MemberConfig
+from .connection_limits import Places
 from .dial import listen
 from .exception_groups import only_leaf
-from .flags.command_line import FlagError, Startup, UsageError, help_text, parse, usage_text
 from .member import Running, run_member
-from .places import Places
-from .programs import command
 from .proxies.v2.server import run_proxy, starts_as_proxy
-from .real.descriptors import raise_open_files_limit
+from .real.fd_limit import raise_open_files_limit
 from .real.member_world import member_world
-from .real.standstill import watch_standstill
+from .real.stall_detector import watch_standstill
 from .real.stuck_calls import log_stuck_calls
 from .real.world import RealProbe
-from .server.console.recording import Player
-from .startup.meeting import ClusterFull
-from .startup.way_out import describe, way_out
+from .server.console.live_trace import Player
+from .startup.discovery import ClusterFull
+from .startup.recovery_hints import describe, way_out
 from .telemetry.metrics import Metrics
 from .telemetry.runtime_metrics import CollectorPauses
 from .world import World
@@ -108,7 +108,7 @@ def _run(
     if config.seed == 0:
         config = replace(config, seed=int.from_bytes(os.urandom(7), "big") | 1)
     if startup.machines:
-        from .startup.machine_files import find_machines
+        from .startup.state_machine_loader import find_machines
 
         try:
             config = replace(config, machines=find_machines(startup.machines))
@@ -188,8 +188,8 @@ def _fail_points(world: World) -> Callable[..., Awaitable[None]] | None:
     address, probe = world.environment.get("GOFAIL_HTTP", ""), world.probe
     if not address or not isinstance(probe, RealProbe):
         return None
-    from .fail_points import FailPoints
-    from .server.http import make_site_handler, only_http
+    from .failpoints import FailPoints
+    from .server.http.connection import make_site_handler, only_http
 
     points = FailPoints(world.environment.get("GOFAIL_FAILPOINTS", ""))
     probe.point = points.reach

@@ -3,7 +3,7 @@
 A ``World`` is a small value that names one member's clock, network, disk, chance and probe. Drivers take
 it as an argument and use nothing else: no ``trio.sleep``, ``trio.current_time``, ``time``, ``open`` or
 sockets of their own (``tests/test_layout.py`` forbids them). ``net.real`` implements the ports on this
-machine, ``sim.world`` inside a simulation; ``tests/contract`` runs one suite on both.
+machine, ``sim.world.world`` inside a simulation; ``tests/contract`` runs one suite on both.
 """
 
 from __future__ import annotations
@@ -18,8 +18,23 @@ from typing import Final, Protocol, TypeAlias, TypeVar
 import trio
 
 __all__ = [
-    "CURRENT_WORLD", "Backend", "BackendView", "Change", "Clock", "Compute", "Connection", "Disk", "DiskFile",
-    "DiskLock", "Hearing", "InlineCompute", "Listener", "Network", "Probe", "Rng", "World",
+    "CURRENT_WORLD",
+    "Backend",
+    "BackendView",
+    "Change",
+    "Clock",
+    "Compute",
+    "Connection",
+    "Disk",
+    "DiskFile",
+    "DiskLock",
+    "Hearing",
+    "InlineCompute",
+    "Listener",
+    "Network",
+    "Probe",
+    "Rng",
+    "World",
 ]
 
 T = TypeVar("T")
@@ -330,7 +345,8 @@ class Probe(Protocol):
         """One sample of a histogram, in the metric's unit."""
 
     def point(self, name: str) -> None:
-        """One of ``net.points.POINTS`` was reached; the simulator may crash the member right here."""
+        """One of ``net.failpoint_names.POINTS`` was reached; the simulator may crash the member right
+        here."""
 
     @property
     def step(self) -> Callable[[object, object, object], None] | None:

@@ -102,7 +102,7 @@
 "node {0} may read at {1}, but {2} was committed when it asked": "节点 {0} 可以在 {1} 处读取，但它提问时已提交到 {2}"
 "A property of Raft is broken": "Raft 的一条性质被破坏了"
 
-# why something is refused (core/raft/refusals.py)
+# why something is refused (core/raft/rejections.py)
 "The sender's term is over: it is told the newer one.": "发送者的任期已经结束：告诉它更新的任期。"
 "The message is for another node, or from nobody this node counts with.": "消息是给别的节点的，或者来自不属于集群的节点。"
 "The reply answers a question this node no longer asks.": "这个回复回答的问题，本节点已经不再问了。"

@@ -13,17 +13,17 @@ from typing import Any
 
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Role
-from tercet.net.client import Client, open_client
+from tercet.net.client.rpc import Client, open_client
 from tercet.net.config import MemberConfig
 from tercet.net.member import Running, run_member
-from tercet.net.node import Node
+from tercet.net.node.node import Node
 from tercet.net.startup.bootstrap import BootstrapRefused
 from tercet.net.world import World
 
-from .promises import PEER_PORTS
-from .seeds import stream
-from .sizes import MEMBER_SIZES
-from .world import Program, SimWorld, StepRecorder
+from .checkers.durability import PEER_PORTS
+from .engine.seeds import stream
+from .faults.knobs import MEMBER_SIZES
+from .world.world import Program, SimWorld, StepRecorder
 
 __all__ = ["SIGNED_TOKENS", "Cluster", "StepListener", "member_names"]
 
@@ -229,7 +229,6 @@ class Cluster:
                 trace(event, effects, state)
 
         return step
-
 
 
 class _Started:

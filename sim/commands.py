@@ -17,8 +17,8 @@ import click
 import msgspec
 
 from .cluster import member_names
-from .faults import KINDS, Schedule, describe_schedule, draw_schedule, kinds_named
-from .outputs import OutputFile
+from .faults.catalog import KINDS, Schedule, describe_schedule, draw_schedule, kinds_named
+from .output_files import OutputFile
 from .run import Experiment, Result, run_simulation
 
 __all__ = ["Harness", "RunRow", "make_sim_group", "parse_seeds", "tell_faults"]

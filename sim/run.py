@@ -16,24 +16,24 @@ import msgspec
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client import Client, open_client
+from tercet.net.client.rpc import Client, open_client
 from tercet.net.world import World
 
-from .agreement import Agreement
-from .audit import Escape
-from .chaos import Band, Chaos
-from .client_faults import client_names
+from .checkers.convergence import Agreement
+from .checkers.coverage_marks import Situations
+from .checkers.suite import Judges
 from .cluster import Cluster, StepListener, member_names
-from .divergence import alarm_drill
-from .engine import Livelock, SimulationStuck
-from .faults import KINDS, Schedule, draw_schedule
-from .host import LogLine
-from .judges import Judges
-from .operator import Operator
-from .recording import Recording
-from .situations import Situations
-from .sizes import Sizes, draw_sizes, in_force, member_options
-from .world import Program, SimWorld
+from .engine.engine import Livelock, SimulationStuck
+from .engine.escape_guard import Escape
+from .faults.catalog import KINDS, Schedule, draw_schedule
+from .faults.client_faults import client_names
+from .faults.divergence import alarm_drill
+from .faults.knobs import Sizes, draw_sizes, in_force, member_options
+from .faults.nemesis import Band, Chaos
+from .faults.operator import Operator
+from .trace_recorder import Recording
+from .world.host import LogLine
+from .world.world import Program, SimWorld
 
 __all__ = ["Experiment", "Result", "Setting", "run_simulation"]
 
@@ -166,7 +166,7 @@ def run_simulation(
         trace: gets the bytes of a trace (``core.trace``) as they come.
         options: fields of ``MemberConfig`` that every member has.
         upgrade: fields that members have otherwise after a rolling restart.
-        sizes: what is small (``sim.sizes``); None draws them from the seed.
+        sizes: what is small (``sim.faults.knobs``); None draws them from the seed.
         drill: end a run that has no problems with ``divergence.alarm_drill``, if it has at least three
             voters. ``options`` must set ``corrupt_check_time``.
     """

@@ -23,7 +23,7 @@ import pytest
 
 from tercet.__main__ import COMMANDS, SIM_COMMANDS
 from tercet.core.raft import RULES
-from tercet.sim.faults import KINDS
+from tercet.sim.faults.catalog import KINDS
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("core", "jepsen_like", "net", "reports", "sim")
@@ -376,7 +376,7 @@ def test_the_table_of_rules_is_the_one_of_the_core() -> None:
     "word",
     [
         "net/loops.py", "core/raft/steps/", "stepping.py", "core.raft.step.leap", "tercet.net.nowhere",
-        "net.loop.core_loop.Limits.inbox_letters", "Progress.match_indices", "NoSuchClass.field",
+        "net.node.core_loop.Limits.inbox_letters", "Progress.match_indices", "NoSuchClass.field",
         "tercet sing", "tercet sim dance", "tercet campaign lose",
     ],
 )  # fmt: skip
@@ -392,7 +392,7 @@ def test_a_name_of_ours_that_is_not_there_is_noticed(word: str) -> None:
 
 @pytest.mark.parametrize("value", ["8191", "1 << 14"])
 def test_a_number_that_is_wrong_is_noticed(value: str) -> None:
-    table = "| Name | Value |\n|---|---|\n| `net.loop.core_loop.Limits.inbox_messages` | {} |\n"
+    table = "| Name | Value |\n|---|---|\n| `net.node.core_loop.Limits.inbox_messages` | {} |\n"
     assert wrong_values(table.format("8192")) == wrong_values(table.format("1 << 13")) == []
     assert len(wrong_values(table.format(value))) == 1
 

@@ -38,7 +38,10 @@ class Program:
         environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
         self.process = stack.enter_context(
             subprocess.Popen(
-                [sys.executable, "votes.py", name], cwd=folder, env=environment, text=True,
+                [sys.executable, "votes.py", name],
+                cwd=folder,
+                env=environment,
+                text=True,
                 stdout=subprocess.PIPE,
             )
         )

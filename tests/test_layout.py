@@ -21,23 +21,23 @@ NOT_DRIVERS = {
     "net/real/backend.py",
     "net/real/disk.py",
     "net/real/dns.py",
-    "net/real/ear.py",
-    "net/real/from_asyncio.py",
-    "net/real/quiet.py",
-    "net/real/refused.py",
-    "net/real/threads.py",
-    "net/real/standstill.py",
+    "net/real/poller.py",
+    "net/real/asyncio_bridge.py",
+    "net/real/client_world.py",
+    "net/real/bind_errors.py",
+    "net/real/thread_pool.py",
+    "net/real/stall_detector.py",
     "net/real/stuck_calls.py",
     "net/tls/authority.py",
-    "net/tls/chain.py",
+    "net/tls/load_pem.py",
     "net/tls/commands.py",
     "net/process.py",
-    "net/programs.py",
-    "net/fail_points.py",
+    "net/command_hints.py",
+    "net/failpoints.py",
     "net/telemetry/runtime_metrics.py",
     "net/proxies/commands.py",
     "net/proxies/grpc/command.py",
-    "net/flags/command_line.py",
+    "net/cli/server/command_line.py",
     "net/telemetry/log.py",
     "net/telemetry/log_outputs.py",
     "net/telemetry/log_rotation.py",
@@ -123,7 +123,7 @@ def test_drivers_use_nothing_of_the_machine_but_their_world() -> None:
     escapes = []
     for path in python_files("net"):
         relative = str(path.relative_to(ROOT))
-        if relative not in NOT_DRIVERS and not relative.startswith(("net/ctl/", "net/playground/")):
+        if relative not in NOT_DRIVERS and not relative.startswith(("net/cli/ctl/", "net/cli/cluster/")):
             escapes += _escapes(path)
     assert escapes == []
 
@@ -145,7 +145,7 @@ def test_few_modules_touch_trios_private_names() -> None:
         for path in python_files(folder)
         if private.search(path.read_text())
     ]
-    assert users == ["sim/seeds.py", "sim/turns.py"]
+    assert users == ["sim/engine/seeds.py", "sim/engine/fast_scheduler.py"]
 
 
 def test_no_file_names_a_machine() -> None:

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tercet.net.flags.command_line import parse
-from tercet.net.flags.table import FLAGS
+from tercet.net.cli.server.command_line import parse
+from tercet.net.cli.server.flag_table import FLAGS
 
 from .e2e.processes import Cluster, environment
 

@@ -15,13 +15,13 @@ from struct import Struct as Layout
 from struct import error as LayoutError
 
 from .. import rpc_errors
-from ..custom.together import calls_in
 from ..lease.lessor import Lessor
 from ..mvcc.record import Delta
 from ..rpc_errors import RpcError
+from ..statemachine.batch import calls_in
 from ..wire.proto import machines_pb2 as machines
 from ..wire.proto import rpc_pb2 as rpc
-from . import permits
+from . import authorize
 from .store import AuthStore
 from .values import WRITE, Identity, Permission
 
@@ -104,24 +104,26 @@ def refusal(auth: AuthStore, lessor: Lessor, who: Identity, kind: int, payload: 
     """
     if kind in _GUARDED_KV:
         if kind == _PUT:
-            return permits.check_put(auth, who, rpc.PutRequest.FromString(payload), lessor)
+            return authorize.check_put(auth, who, rpc.PutRequest.FromString(payload), lessor)
         if kind == _DELETE_RANGE:
-            return permits.check_delete(auth, who, rpc.DeleteRangeRequest.FromString(payload))
+            return authorize.check_delete(auth, who, rpc.DeleteRangeRequest.FromString(payload))
         if kind == _TXN:
-            return permits.check_txn(auth, who, rpc.TxnRequest.FromString(payload), lessor)
+            return authorize.check_txn(auth, who, rpc.TxnRequest.FromString(payload), lessor)
         lease_id = rpc.LeaseRevokeRequest.FromString(payload).ID
-        return permits.check_user(auth, who) or permits.check_lease_keys(auth, who, lease_id, lessor, WRITE)
+        return authorize.check_user(auth, who) or authorize.check_lease_keys(
+            auth, who, lease_id, lessor, WRITE
+        )
     if kind == _MACHINE_CALL:
         calls = calls_in(machines.CallRequest.FromString(payload))
-        refusals = (permits.check_call(auth, who, one.machine, one.method, WRITE) for one in calls)
+        refusals = (authorize.check_call(auth, who, one.machine, one.method, WRITE) for one in calls)
         return next(filter(None, refusals), None)
     if not ENABLE <= kind <= ROLE_REVOKE:
         return None
     if kind == USER_GET:
-        return permits.check_user_get(auth, who, rpc.AuthUserGetRequest.FromString(payload).name)
+        return authorize.check_user_get(auth, who, rpc.AuthUserGetRequest.FromString(payload).name)
     if kind == ROLE_GET:
-        return permits.check_role_get(auth, who, rpc.AuthRoleGetRequest.FromString(payload).role)
-    return None if kind in _OPEN_TO_ALL else permits.check_admin(auth, who)
+        return authorize.check_role_get(auth, who, rpc.AuthRoleGetRequest.FromString(payload).role)
+    return None if kind in _OPEN_TO_ALL else authorize.check_admin(auth, who)
 
 
 class AuthCommands:
@@ -239,9 +241,7 @@ class AuthCommands:
         if not request.HasField("perm"):
             raise rpc_errors.PERMISSION_NOT_GIVEN.with_traceback(None)
         perm = request.perm
-        self._auth.grant_permission(
-            request.name, Permission(int(perm.permType), perm.key, perm.range_end)
-        )
+        self._auth.grant_permission(request.name, Permission(int(perm.permType), perm.key, perm.range_end))
         return b"", ()
 
     def _role_revoke(self, payload: bytes) -> Answer:

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from .. import rpc_errors
 from ..errors import Corruption
 from ..row_key import row_key
-from .ranges import Coverage, interval
+from .interval_set import Coverage, interval
 from .tokens import CLEAR, Notice
 from .values import (
     READ,
@@ -234,9 +234,7 @@ class AuthStore:
     def grant_permission(self, name: str, permission: Permission) -> None:
         """A grant of the same range replaces the former one."""
         role = self.role(name)
-        rest = [
-            p for p in role.permissions if (p.key, p.range_end) != (permission.key, permission.range_end)
-        ]
+        rest = [p for p in role.permissions if (p.key, p.range_end) != (permission.key, permission.range_end)]
         permissions = tuple(sorted((*rest, permission), key=lambda p: p.key))
         self._put_role(Role(name, permissions))
         self._commit()

@@ -12,8 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
 from ..auth.store import AUTH, ROLES, USERS
-from ..custom.machines import restored_rows
-from ..durable import META_BUCKET, META_KEY, Meta, encode_meta
+from ..backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
 from ..machine import Command, Machine, encode_command
 from ..members import MemberCommand, MemberView, conf_change
 from ..mvcc.chunks import (
@@ -27,6 +26,7 @@ from ..mvcc.chunks import (
 )
 from ..mvcc.record import Record
 from ..raft.types import Entry, EntryKind, SnapshotMeta, encode_conf_change
+from ..statemachine.registry import restored_rows
 from ..v2.store import V2Store
 from ..wire.proto import internal_pb2 as internal
 from ..wire.proto import rpc_pb2 as rpc

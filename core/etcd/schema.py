@@ -29,9 +29,22 @@ from ..wire.proto import rpc_pb2 as rpc
 from .bbolt import DamagedDatabase
 
 __all__ = [
-    "BUCKETS", "MACHINES", "V2_STORE", "VERSIONS", "Entries", "EtcdState", "StoredAuth", "StoredLease",
-    "StoredMember", "decode_record", "decode_state", "encode_place", "encode_state", "key_entries",
-    "key_entry", "read_versions",
+    "BUCKETS",
+    "MACHINES",
+    "V2_STORE",
+    "VERSIONS",
+    "Entries",
+    "EtcdState",
+    "StoredAuth",
+    "StoredLease",
+    "StoredMember",
+    "decode_record",
+    "decode_state",
+    "encode_place",
+    "encode_state",
+    "key_entries",
+    "key_entry",
+    "read_versions",
 ]
 
 #: All buckets of the root, in order.
@@ -163,8 +176,10 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
         place = encode_place(state.compacted, 0)
         meta += [(b"finishedCompactRev", place), (b"scheduledCompactRev", place)]
     small: dict[bytes, Iterable[tuple[bytes, bytes]]] = {
-        b"alarm": [(rpc.AlarmMember(memberID=member, alarm=kind).SerializeToString(), b"")  # type: ignore[arg-type]
-                   for member, kind in state.alarms],
+        b"alarm": [
+            (rpc.AlarmMember(memberID=member, alarm=kind).SerializeToString(), b"")  # type: ignore[arg-type]
+            for member, kind in state.alarms
+        ],
         b"auth": auth_entries,
         b"authRoles": auth.roles.items(),
         b"authUsers": auth.users.items(),

@@ -16,7 +16,7 @@ import google_crc32c
 
 from ..apply_version import check_supported
 from ..mvcc.record import Record, make_record, make_tombstone
-from ..v2.saved import restored_store
+from ..v2.snapshot import restored_store
 from ..v2.store import V2Store
 from .bbolt import Database, DatabaseWriter, Read
 from .bbolt.format import Meta

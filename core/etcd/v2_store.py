@@ -18,8 +18,8 @@ from google.protobuf.message import DecodeError
 from ..command import Command, encode_command
 from ..errors import Corruption
 from ..v2.errors import V2Error
-from ..v2.moments import moment_from_text, moment_text
 from ..v2.store import V2Store
+from ..v2.timestamps import moment_from_text, moment_text
 from ..v2.values import Expiry, Node, Write
 from ..wire.proto import stored_pb2 as stored
 
@@ -132,5 +132,3 @@ def _write(request: stored.V2Request) -> Write | None:
         request.dir, request.recursive, request.prev_exist if request.HasField("prev_exist") else None,
         request.prev_value, request.prev_index, 0 if request.expiration else None, request.refresh, secret,
     )  # fmt: skip
-
-

@@ -29,8 +29,16 @@ from .schema import StoredMember
 from .v2_store import apply_v2, read_store, v2_command
 
 __all__ = [
-    "CannotAdopt", "EtcdLog", "convert", "is_etcd_log", "is_new", "members_at", "reaching", "read_log",
-    "records", "v2_store_at",
+    "CannotAdopt",
+    "EtcdLog",
+    "convert",
+    "is_etcd_log",
+    "is_new",
+    "members_at",
+    "reaching",
+    "read_log",
+    "records",
+    "v2_store_at",
 ]
 
 _LENGTH = Layout("<Q")

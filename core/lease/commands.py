@@ -12,11 +12,11 @@ import msgspec
 
 from .. import rpc_errors
 from ..command import Command, Handled
-from ..mvcc.draft import Draft
+from ..mvcc.counters import Tally
+from ..mvcc.incremental import PAGE_KEYS, Steps, finish, sorted_in_pages
 from ..mvcc.record import Delta
-from ..mvcc.steps import PAGE_KEYS, Steps, finish, sorted_in_pages
 from ..mvcc.store import Store
-from ..mvcc.tally import Tally
+from ..mvcc.write_txn import Draft
 from ..wire.proto import internal_pb2 as internal
 from ..wire.proto import rpc_pb2 as rpc
 from .lessor import Lease, Lessor

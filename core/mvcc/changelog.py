@@ -76,7 +76,9 @@ class ChangeLog:
 
 
 def _fill_crowded(
-    histories: Iterable[tuple[bytes, History]], first: int, entries: list[Keys],
+    histories: Iterable[tuple[bytes, History]],
+    first: int,
+    entries: list[Keys],
     crowded: dict[int, list[tuple[int, bytes]]],
 ) -> None:
     """The entries of revisions that changed more than one key."""

@@ -24,9 +24,27 @@ from ..errors import Corruption
 from .record import Record
 
 __all__ = [
-    "CHUNK_BYTES", "DATA_BUCKET", "GONE_BUCKET", "INDEX_BUCKET", "Chunk", "ChunkMap", "Place", "Rows",
-    "chunk_key", "cut_chunks", "data_in", "decode_gone", "decode_index", "encode_data", "encode_gone",
-    "encode_index", "find_all", "missing_value", "place_of", "place_of_key", "stored_records",
+    "CHUNK_BYTES",
+    "DATA_BUCKET",
+    "GONE_BUCKET",
+    "INDEX_BUCKET",
+    "Chunk",
+    "ChunkMap",
+    "Place",
+    "Rows",
+    "chunk_key",
+    "cut_chunks",
+    "data_in",
+    "decode_gone",
+    "decode_index",
+    "encode_data",
+    "encode_gone",
+    "encode_index",
+    "find_all",
+    "missing_value",
+    "place_of",
+    "place_of_key",
+    "stored_records",
 ]
 
 DATA_BUCKET = "key"

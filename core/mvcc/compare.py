@@ -7,11 +7,11 @@ key in it; it visits them a page at a time (``mvcc.steps``).
 from __future__ import annotations
 
 from ..wire.proto import rpc_pb2 as rpc
-from .pages import Pageable, select_in_pages, wire_forms_in_pages
+from .counters import Tally
+from .incremental import Steps
+from .pagination import Pageable, select_in_pages, wire_forms_in_pages
 from .ranges import range_end_of
 from .record import Record, value_of
-from .steps import Steps
-from .tally import Tally
 
 __all__ = ["branches"]
 

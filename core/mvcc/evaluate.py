@@ -20,13 +20,13 @@ from .. import rpc_errors
 from ..wire.proto import rpc_pb2 as rpc
 from ..wire.varint import encode_varint
 from .compare import branches
-from .draft import Draft
-from .pages import answer_in_pages, range_is_long, wire_forms_in_pages
+from .counters import Tally
+from .incremental import PAGE_KEYS, Steps
+from .pagination import answer_in_pages, range_is_long, wire_forms_in_pages
 from .ranges import Readable, answer_range, range_end_of
 from .record import Delta, Event, Record, make_record, value_of
-from .steps import PAGE_KEYS, Steps
 from .store import Store
-from .tally import Tally
+from .write_txn import Draft
 
 __all__ = ["evaluate_delete", "evaluate_put", "evaluate_txn", "is_read_only"]
 

@@ -21,9 +21,9 @@ from struct import Struct as Layout
 import google_crc32c
 
 from ..wire.varint import encode_varint
-from .pages import wire_forms_in_pages
+from .incremental import PAGE_KEYS, Steps, finish
+from .pagination import wire_forms_in_pages
 from .record import Record
-from .steps import PAGE_KEYS, Steps, finish
 from .store import Store
 
 __all__ = ["hash_history", "hash_in_pages", "hash_is_long"]

@@ -17,7 +17,14 @@ from typing import Final, TypeAlias
 from .record import Event, Record
 
 __all__ = [
-    "LONG", "History", "event_at", "extended", "first_kept", "place_of_record", "record_at", "without_first",
+    "LONG",
+    "History",
+    "event_at",
+    "extended",
+    "first_kept",
+    "place_of_record",
+    "record_at",
+    "without_first",
 ]
 
 #: Never empty.

@@ -18,8 +18,17 @@ from ..wire.varint import encode_varint
 from .record import Record, value_of, without_value
 
 __all__ = [
-    "SORT_KEYS", "Readable", "answer_range", "has_bounds", "range_end_of", "read_revision", "shown_field",
-    "shown_head", "sort_records", "tail", "within_bounds",
+    "SORT_KEYS",
+    "Readable",
+    "answer_range",
+    "has_bounds",
+    "range_end_of",
+    "read_revision",
+    "shown_field",
+    "shown_head",
+    "sort_records",
+    "tail",
+    "within_bounds",
 ]
 
 _PLENTY = 1 << 30  # records; more than there can be: a limit beyond may not fit where it is counted
@@ -108,8 +117,10 @@ def _is_special(request: rpc.RangeRequest) -> bool:
 def has_bounds(request: rpc.RangeRequest) -> bool:
     """Whether revisions decide what is shown."""
     return bool(
-        request.min_mod_revision or request.max_mod_revision
-        or request.min_create_revision or request.max_create_revision
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
     )
 
 

@@ -21,8 +21,17 @@ from ..wire.proto import kv_pb2
 from ..wire.varint import encode_varint
 
 __all__ = [
-    "Delta", "Event", "Record", "drop_data", "encode_event", "make_record", "make_tombstone", "restore_data",
-    "share_key", "value_of", "without_value",
+    "Delta",
+    "Event",
+    "Record",
+    "drop_data",
+    "encode_event",
+    "make_record",
+    "make_tombstone",
+    "restore_data",
+    "share_key",
+    "value_of",
+    "without_value",
 ]
 
 
@@ -61,11 +70,21 @@ def make_record(
     """
     mod = encode_varint(mod_revision)
     create = mod if create_revision == mod_revision else encode_varint(create_revision)
-    data = b"".join((
-        b"\n", encode_varint(len(key)), key, b"\x10", create, b"\x18", mod, b"\x20", encode_varint(version),
-        b"\x2a" + encode_varint(len(value)) + value if value else b"",
-        b"\x30" + encode_varint(lease & 0xFFFFFFFFFFFFFFFF) if lease else b"",
-    ))
+    data = b"".join(
+        (
+            b"\n",
+            encode_varint(len(key)),
+            key,
+            b"\x10",
+            create,
+            b"\x18",
+            mod,
+            b"\x20",
+            encode_varint(version),
+            b"\x2a" + encode_varint(len(value)) + value if value else b"",
+            b"\x30" + encode_varint(lease & 0xFFFFFFFFFFFFFFFF) if lease else b"",
+        )
+    )
     return Record(key, create_revision, mod_revision, sub, version, lease, data)
 
 

@@ -41,10 +41,10 @@ from .history import (
     record_at,
     without_first,
 )
+from .incremental import PAGE_KEYS, Steps, finish
 from .key_index import KeyIndex
 from .record import Delta, Event, Record, share_key
-from .resident import Resident
-from .steps import PAGE_KEYS, Steps, finish
+from .value_cache import Resident
 
 __all__ = ["Store"]
 
@@ -63,8 +63,17 @@ class Store:
     """
 
     __slots__ = (
-        "_changes", "_histories", "_keys", "_pins", "_scrubbed", "advancing", "compacted", "dropped", "fresh",
-        "resident", "revision",
+        "_changes",
+        "_histories",
+        "_keys",
+        "_pins",
+        "_scrubbed",
+        "advancing",
+        "compacted",
+        "dropped",
+        "fresh",
+        "resident",
+        "revision",
     )
 
     def __init__(self) -> None:

@@ -1,11 +1,11 @@
 """Raft as a pure function: ``step(state, event) -> Transition(state, effects)``."""
 
+from .initial_state import restart
 from .log import Log
 from .progress import Progress, ProgressState
 from .quorum import Configuration, configuration_of
-from .refusals import RULES, Rule
+from .rejections import RULES, Rule
 from .snapshot import snapshot_meta
-from .starting import restart
 from .state import Config, Leadership, RaftState, Transition, state_digest
 from .step import NO_EFFECTS, step
 from .types import (

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from . import following, leases, proposals, quorum, reads, replication, transfer
+from . import follower, leader_lease, proposals, quorum, read_index, replication, transfer
 from .log import Log
 from .progress import Progress, ProgressState
 from .quorum import VoteResult
@@ -23,9 +23,21 @@ from .state import Duty, Leadership, Lease, RaftState, election_timeout
 from .types import Role, Tick, TimeoutNow, VoteReply, VoteRequest
 
 __all__ = [
-    "answer_vote", "become_follower", "become_leader", "campaign", "hear_commit", "log_up_to_date",
-    "may_campaign", "may_vote", "on_timeout_now", "on_vote_reply", "on_vote_request", "protects_leader",
-    "refuse_vote", "tick", "vote_refusal",
+    "answer_vote",
+    "become_follower",
+    "become_leader",
+    "campaign",
+    "hear_commit",
+    "log_up_to_date",
+    "may_campaign",
+    "may_vote",
+    "on_timeout_now",
+    "on_vote_reply",
+    "on_vote_request",
+    "protects_leader",
+    "refuse_vote",
+    "tick",
+    "vote_refusal",
 ]
 
 
@@ -57,15 +69,15 @@ def _leader_tick(state: RaftState, leadership: Leadership, duty: Duty) -> RaftSt
             assert state.leadership is not None
             leadership = state.leadership
     if leadership.lease is not None:
-        leadership = leases.ticked(leadership, leadership.lease)
+        leadership = leader_lease.ticked(leadership, leadership.lease)
     beats = leadership.heartbeat_elapsed + 1
     if beats < state.config.heartbeat_ticks:
         leadership = replace(leadership, heartbeat_elapsed=beats)
         return replace(state, election_elapsed=elapsed, leadership=leadership)
     if leadership.lease is not None:
-        leadership = leases.with_round(leadership, leadership.lease)
+        leadership = leader_lease.with_round(leadership, leadership.lease)
     else:
-        leadership = reads.with_new_round(leadership)
+        leadership = read_index.with_new_round(leadership)
     leadership = replace(leadership, heartbeat_elapsed=0)
     leadership = replication.heartbeat(state, leadership, duty)
     return replace(state, election_elapsed=elapsed, leadership=leadership)
@@ -88,7 +100,7 @@ def become_follower(state: RaftState, term: int, leader_id: int, duty: Duty) -> 
     a candidate that cannot win must not keep others from campaigning.
     """
     if state.leadership is not None:
-        reads.drop(state, state.leadership, duty)
+        read_index.drop(state, state.leadership, duty)
     fresh_timer = leader_id != 0 or state.leadership is not None
     return replace(
         state,
@@ -206,7 +218,7 @@ def _vote_requests(
 def protects_leader(state: RaftState) -> bool:
     """Whether a leader was heard so lately that nobody may be helped to replace it (thesis 4.2.3)."""
     heard = state.leader_id != 0 and state.election_elapsed < state.config.election_ticks
-    return (state.config.check_quorum and heard) or leases.promises_kept(state)
+    return (state.config.check_quorum and heard) or leader_lease.promises_kept(state)
 
 
 def log_up_to_date(log: Log, last_log_index: int, last_log_term: int) -> bool:
@@ -262,7 +274,7 @@ def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: Duty) 
         return state
     if state.leadership is not None or state.installing is not None:
         return state
-    state = following.learn_commit(state, message.commit_index, message.commit_term)
+    state = follower.learn_commit(state, message.commit_index, message.commit_term)
     if state.role and may_campaign(state) == "election/change-unapplied":
         duty.refuse("election/change-unapplied")
         return become_follower(state, state.current_term, 0, duty)
@@ -271,7 +283,7 @@ def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: Duty) 
 
 def on_vote_request(state: RaftState, request: VoteRequest, duty: Duty) -> RaftState:
     """Grant or refuse a vote or pre-vote (figure 2, RequestVote); the request's term is not below ours."""
-    if leases.promises_kept(state) and not request.forced:  # thesis 6.4.1
+    if leader_lease.promises_kept(state) and not request.forced:  # thesis 6.4.1
         refuse_vote(state, request, "vote/leader-alive", duty)
         return state
     if not may_vote(state, request):  # 5.2

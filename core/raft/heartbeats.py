@@ -23,8 +23,13 @@ def known_commit(state: RaftState, peer: Progress) -> int:
 
 
 def heartbeat_to(
-    state: RaftState, peer: Progress, commit: int, *,
-    context: int = 0, quiet: bool = False, lost: bool = False,
+    state: RaftState,
+    peer: Progress,
+    commit: int,
+    *,
+    context: int = 0,
+    quiet: bool = False,
+    lost: bool = False,
 ) -> HeartbeatRequest:
     """A heartbeat that tells ``commit``: 0, or an entry of the leader's log (or its base).
 

@@ -20,8 +20,15 @@ from .quorum import Configuration, configuration_of
 from .types import Change, ChangeKind, ConfChange, SnapshotMeta, TransitionKind, decode_conf_change
 
 __all__ = [
-    "ImpossibleChange", "changed", "configuration_in", "decoded", "entered", "left", "meta_of",
-    "simply_changed", "voters_changed",
+    "ImpossibleChange",
+    "changed",
+    "configuration_in",
+    "decoded",
+    "entered",
+    "left",
+    "meta_of",
+    "simply_changed",
+    "voters_changed",
 ]
 
 

@@ -20,8 +20,15 @@ from .log import Log
 from .types import AppendReply
 
 __all__ = [
-    "Progress", "ProgressState", "acknowledged", "awaiting_snapshot", "refused", "rewound",
-    "sent", "snapshot_ended", "unreachable",
+    "Progress",
+    "ProgressState",
+    "acknowledged",
+    "awaiting_snapshot",
+    "refused",
+    "rewound",
+    "sent",
+    "snapshot_ended",
+    "unreachable",
 ]
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from . import membership, reads, replication
+from . import membership, read_index, replication
 from .state import Duty, Leadership, RaftState
 from .types import (
     ConfChange,
@@ -28,7 +28,11 @@ from .types import (
 )
 
 __all__ = [
-    "append_conf_change", "change_pending", "may_change", "on_propose_request", "propose",
+    "append_conf_change",
+    "change_pending",
+    "may_change",
+    "on_propose_request",
+    "propose",
     "propose_conf_change",
 ]
 
@@ -115,9 +119,7 @@ def _decodable(changes: tuple[bytes, ...]) -> tuple[ConfChange, ...]:
     return tuple(found)
 
 
-def _append(
-    state: RaftState, leadership: Leadership, entries: tuple[bytes, ...], duty: Duty
-) -> RaftState:
+def _append(state: RaftState, leadership: Leadership, entries: tuple[bytes, ...], duty: Duty) -> RaftState:
     if leadership.transfer_target:
         duty.dropped += entries
         duty.refuse("propose/transferring", f"{len(entries)} entries, to {leadership.transfer_target}")
@@ -136,7 +138,7 @@ def _append(
 
 def may_change(state: RaftState) -> bool:
     """Whether this leader may propose a configuration change at all: it has committed in its own term."""
-    return reads.leader_is_ready(state)
+    return read_index.leader_is_ready(state)
 
 
 def change_pending(state: RaftState, leadership: Leadership) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from . import leases, quorum, reads, snapshot, transfer
+from . import leader_lease, quorum, read_index, snapshot, transfer
 from . import progress as peers
 from .heartbeats import heartbeat_to, known_commit
 from .log import Log
@@ -29,7 +29,13 @@ from .types import (
 )
 
 __all__ = [
-    "append", "heartbeat", "may_commit", "on_append_reply", "on_heartbeat_reply", "persisted", "recount",
+    "append",
+    "heartbeat",
+    "may_commit",
+    "on_append_reply",
+    "on_heartbeat_reply",
+    "persisted",
+    "recount",
     "unreachable",
 ]
 
@@ -276,7 +282,7 @@ def _commit(
     state: RaftState, leadership: Leadership, progress: list[Progress], commit: int, duty: Duty
 ) -> RaftState:
     """A majority holds the log up to ``commit``, of the own term (5.3, 5.4.2): count it off, and tell."""
-    reads_wait = bool(leadership.reads) and not reads.leader_is_ready(state)
+    reads_wait = bool(leadership.reads) and not read_index.leader_is_ready(state)
     if leadership.uncommitted_bytes:
         term = state.current_term
         committed = state.log.entries(state.commit_index + 1, commit)
@@ -288,7 +294,7 @@ def _commit(
         if peer.node_id != node_id:
             progress[position] = _send_due(state, peer, duty)
     state = replace(state, leadership=replace(leadership, progress=tuple(progress)))
-    return reads.start_waiting(state, duty) if reads_wait else state
+    return read_index.start_waiting(state, duty) if reads_wait else state
 
 
 def _send_due(state: RaftState, peer: Progress, duty: Duty) -> Progress:
@@ -354,8 +360,8 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, duty: Duty) -> R
         return state
     after = state.leadership
     if after is not None and after.lease is not None:
-        state = leases.confirmed(state, after, after.lease)
-    return reads.confirm(state, duty) if leadership.reads else state
+        state = leader_lease.confirmed(state, after, after.lease)
+    return read_index.confirm(state, duty) if leadership.reads else state
 
 
 def _tell_what_is_lost(state: RaftState, peer: Progress, reply: HeartbeatReply, duty: Duty) -> None:

@@ -28,7 +28,14 @@ from .types import (
 )
 
 __all__ = [
-    "Config", "Duty", "Leadership", "Lease", "PendingRead", "RaftState", "Transition", "election_timeout",
+    "Config",
+    "Duty",
+    "Leadership",
+    "Lease",
+    "PendingRead",
+    "RaftState",
+    "Transition",
+    "election_timeout",
     "state_digest",
 ]
 

@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ..errors import Corruption
-from . import election, following, proposals, reads, reconfigure, replication, snapshot, transfer
+from . import confchange, election, follower, proposals, read_index, replication, snapshot, transfer
 from .state import Duty, RaftState, Transition
 from .types import (
     AppendReply,
@@ -189,9 +189,9 @@ _EVENTS: dict[type, _Handler] = {
     Receive: _receive,
     Propose: proposals.propose,
     ProposeConfChange: proposals.propose_conf_change,
-    ReadIndex: reads.read_index,
+    ReadIndex: read_index.read_index,
     Persisted: replication.persisted,
-    Applied: reconfigure.applied,
+    Applied: confchange.applied,
     TransferLeader: transfer.transfer_leader,
     SnapshotReady: snapshot.ready,
     SnapshotInstalled: snapshot.installed,
@@ -202,13 +202,13 @@ _EVENTS: dict[type, _Handler] = {
 _MESSAGES: dict[type, _Handler] = {
     VoteRequest: election.on_vote_request,
     VoteReply: election.on_vote_reply,
-    AppendRequest: following.on_append_request,
+    AppendRequest: follower.on_append_request,
     AppendReply: replication.on_append_reply,
-    HeartbeatRequest: following.on_heartbeat_request,
+    HeartbeatRequest: follower.on_heartbeat_request,
     HeartbeatReply: replication.on_heartbeat_reply,
     ProposeRequest: proposals.on_propose_request,
-    ReadIndexRequest: reads.on_read_index_request,
-    ReadIndexReply: reads.on_read_index_reply,
+    ReadIndexRequest: read_index.on_read_index_request,
+    ReadIndexReply: read_index.on_read_index_reply,
     SnapshotRequest: snapshot.on_snapshot_request,
     TransferRequest: transfer.on_transfer_request,
     TimeoutNow: election.on_timeout_now,

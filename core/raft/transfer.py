@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from . import leases
+from . import leader_lease
 from .state import Duty, Leadership, RaftState
 from .types import TimeoutNow, TransferLeader, TransferRequest
 
@@ -57,7 +57,7 @@ def _start(state: RaftState, leadership: Leadership, target: int, duty: Duty) ->
     if leadership.transfer_target:
         duty.refuse("transfer/replaced", f"to {leadership.transfer_target}")
     leadership = replace(leadership, transfer_target=target, transfer_elapsed=0)
-    state = replace(state, leadership=leases.broken(leadership))
+    state = replace(state, leadership=leader_lease.broken(leadership))
     hand_over(state, duty)
     return state
 

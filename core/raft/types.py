@@ -15,12 +15,47 @@ from typing import Annotated, TypeAlias
 import msgspec
 
 __all__ = [
-    "AppendReply", "AppendRequest", "Applied", "Change", "ChangeKind", "ConfChange", "Effects", "Entry",
-    "EntryKind", "Event", "HardState", "HeartbeatReply", "HeartbeatRequest", "Message", "Natural",
-    "Persisted", "Propose", "ProposeConfChange", "ProposeRequest", "ReadIndex", "ReadIndexReply",
-    "ReadIndexRequest", "ReadState", "Receive", "Refusal", "Role", "SnapshotInstalled", "SnapshotMeta",
-    "SnapshotReady", "SnapshotRequest", "SnapshotSent", "SoftState", "Tick", "TimeoutNow", "TransferLeader",
-    "TransferRequest", "TransitionKind", "Unreachable", "VoteReply", "VoteRequest", "decode_conf_change",
+    "AppendReply",
+    "AppendRequest",
+    "Applied",
+    "Change",
+    "ChangeKind",
+    "ConfChange",
+    "Effects",
+    "Entry",
+    "EntryKind",
+    "Event",
+    "HardState",
+    "HeartbeatReply",
+    "HeartbeatRequest",
+    "Message",
+    "Natural",
+    "Persisted",
+    "Propose",
+    "ProposeConfChange",
+    "ProposeRequest",
+    "ReadIndex",
+    "ReadIndexReply",
+    "ReadIndexRequest",
+    "ReadState",
+    "Receive",
+    "Refusal",
+    "Role",
+    "SnapshotInstalled",
+    "SnapshotMeta",
+    "SnapshotReady",
+    "SnapshotRequest",
+    "SnapshotSent",
+    "SoftState",
+    "Tick",
+    "TimeoutNow",
+    "TransferLeader",
+    "TransferRequest",
+    "TransitionKind",
+    "Unreachable",
+    "VoteReply",
+    "VoteRequest",
+    "decode_conf_change",
     "encode_conf_change",
 ]
 
@@ -231,8 +266,18 @@ class ReadIndexReply(_Message, frozen=True, array_like=True, tag="ReadIndexReply
 
 
 Message: TypeAlias = (
-    VoteRequest | VoteReply | AppendRequest | AppendReply | HeartbeatRequest | HeartbeatReply
-    | ProposeRequest | ReadIndexRequest | ReadIndexReply | SnapshotRequest | TransferRequest | TimeoutNow
+    VoteRequest
+    | VoteReply
+    | AppendRequest
+    | AppendReply
+    | HeartbeatRequest
+    | HeartbeatReply
+    | ProposeRequest
+    | ReadIndexRequest
+    | ReadIndexReply
+    | SnapshotRequest
+    | TransferRequest
+    | TimeoutNow
 )
 
 
@@ -329,8 +374,18 @@ class Unreachable(_Event, frozen=True, array_like=True, tag="Unreachable"):
 
 
 Event: TypeAlias = (
-    Tick | Receive | Propose | ReadIndex | Persisted | Applied | ProposeConfChange | TransferLeader
-    | SnapshotReady | SnapshotInstalled | SnapshotSent | Unreachable
+    Tick
+    | Receive
+    | Propose
+    | ReadIndex
+    | Persisted
+    | Applied
+    | ProposeConfChange
+    | TransferLeader
+    | SnapshotReady
+    | SnapshotInstalled
+    | SnapshotSent
+    | Unreachable
 )
 
 

@@ -19,10 +19,10 @@ from .. import rpc_errors
 from ..errors import Corruption
 from ..row_key import row_key
 from .errors import Reason, V2Error
-from .past import PAST_BUCKET, PastRows
-from .rules import remove, rule_for
+from .event_history import PAST_BUCKET, PastRows
 from .tree import Tree
 from .values import Event, Expiry, Node, Write
+from .write import remove, rule_for
 
 __all__ = ["EVENTS_KEPT", "INDEX_KEY", "Dump", "V2Store"]
 

@@ -13,7 +13,7 @@ from itertools import islice, repeat
 import msgspec
 
 from .errors import Reason, V2Error
-from .moments import moment_from_text, moment_text
+from .timestamps import moment_from_text, moment_text
 from .values import Node, seconds_left
 
 __all__ = ["Tree", "is_hidden", "parent_of"]

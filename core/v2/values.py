@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from .moments import SECOND
+from .timestamps import SECOND
 
 __all__ = ["Event", "Expiry", "Node", "Write", "seconds_left"]
 

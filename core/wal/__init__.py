@@ -15,7 +15,21 @@ from .reader import Recovery, Tail, Torn, read_record, recover
 from .record import Position, Record, encode_record
 
 __all__ = [
-    "HEADER_BYTES", "SECTOR", "SEGMENT_BYTES", "Identity", "Position", "Record", "Recovery", "SegmentHeader",
-    "Tail", "Torn", "WrongDirectory", "decode_header", "encode_header", "encode_record", "read_record",
-    "recover", "segment_name",
+    "HEADER_BYTES",
+    "SECTOR",
+    "SEGMENT_BYTES",
+    "Identity",
+    "Position",
+    "Record",
+    "Recovery",
+    "SegmentHeader",
+    "Tail",
+    "Torn",
+    "WrongDirectory",
+    "decode_header",
+    "encode_header",
+    "encode_record",
+    "read_record",
+    "recover",
+    "segment_name",
 ]

@@ -21,8 +21,18 @@ from ..data_format import DATA_FORMAT, check_format
 from ..errors import Corruption, Rejected
 
 __all__ = [
-    "HEADER_BYTES", "SECTOR", "SEGMENT_BYTES", "Identity", "SegmentHeader", "WrongDirectory",
-    "check_segment_format", "checksum", "corrupt", "decode_header", "encode_header", "segment_name",
+    "HEADER_BYTES",
+    "SECTOR",
+    "SEGMENT_BYTES",
+    "Identity",
+    "SegmentHeader",
+    "WrongDirectory",
+    "check_segment_format",
+    "checksum",
+    "corrupt",
+    "decode_header",
+    "encode_header",
+    "segment_name",
 ]
 
 #: What a disk writes wholly or not at all. Larger real sectors only make tears rarer.
@@ -85,8 +95,15 @@ def segment_name(header: SegmentHeader) -> str:
 def _pack(header: SegmentHeader) -> bytes:
     owner = header.identity
     return _HEADER.pack(
-        _MAGIC, DATA_FORMAT, header.previous_crc, owner.cluster_id, owner.member_id, header.sequence,
-        header.first_index, header.capacity, header.nonce,
+        _MAGIC,
+        DATA_FORMAT,
+        header.previous_crc,
+        owner.cluster_id,
+        owner.member_id,
+        header.sequence,
+        header.first_index,
+        header.capacity,
+        header.nonce,
     )
 
 
@@ -126,6 +143,10 @@ def decode_header(name: str, data: bytes) -> SegmentHeader:
         raise corrupt(name, 0, "the header's checksum is wrong")
     _, _, previous_crc, cluster, member, sequence, first_index, capacity, nonce = _HEADER.unpack(packed)
     return SegmentHeader(
-        identity=Identity(cluster, member), sequence=sequence, first_index=first_index, capacity=capacity,
-        previous_crc=previous_crc, nonce=nonce,
+        identity=Identity(cluster, member),
+        sequence=sequence,
+        first_index=first_index,
+        capacity=capacity,
+        previous_crc=previous_crc,
+        nonce=nonce,
     )

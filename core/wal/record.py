@@ -26,8 +26,16 @@ from ..raft.types import Entry, HardState
 from .format import SECTOR, checksum
 
 __all__ = [
-    "KIND_STATE", "RECORD_HEADER", "Frame", "Position", "Record", "decode_payload", "encode_record",
-    "frame_at", "payload_of", "record_bytes",
+    "KIND_STATE",
+    "RECORD_HEADER",
+    "Frame",
+    "Position",
+    "Record",
+    "decode_payload",
+    "encode_record",
+    "frame_at",
+    "payload_of",
+    "record_bytes",
 ]
 
 #: Kinds of records; others are reserved (snapshots).

@@ -24,9 +24,29 @@ from ..errors import Rejected
 from ..raft.types import Message, Natural, SnapshotRequest
 
 __all__ = [
-    "FORMAT_VERSION", "FRAME_BYTES_MAX", "HELLO_BYTES_MAX", "MAGIC", "Answer", "Batch", "Call", "Frame",
-    "FrameDecoder", "Hello", "PeerProtocolError", "Ping", "Pong", "Refusal", "Row", "SnapshotChunk",
-    "SnapshotEnd", "SnapshotHeld", "SnapshotOffer", "SnapshotTaken", "Welcome", "encode", "encode_batches",
+    "FORMAT_VERSION",
+    "FRAME_BYTES_MAX",
+    "HELLO_BYTES_MAX",
+    "MAGIC",
+    "Answer",
+    "Batch",
+    "Call",
+    "Frame",
+    "FrameDecoder",
+    "Hello",
+    "PeerProtocolError",
+    "Ping",
+    "Pong",
+    "Refusal",
+    "Row",
+    "SnapshotChunk",
+    "SnapshotEnd",
+    "SnapshotHeld",
+    "SnapshotOffer",
+    "SnapshotTaken",
+    "Welcome",
+    "encode",
+    "encode_batches",
     "rows_checksum",
 ]
 
@@ -151,8 +171,19 @@ class SnapshotTaken(_Frame, frozen=True, array_like=True, tag="SnapshotTaken"):
 
 
 Frame: TypeAlias = (
-    Hello | Welcome | Refusal | Batch | Call | Answer | Ping | Pong
-    | SnapshotOffer | SnapshotHeld | SnapshotChunk | SnapshotEnd | SnapshotTaken
+    Hello
+    | Welcome
+    | Refusal
+    | Batch
+    | Call
+    | Answer
+    | Ping
+    | Pong
+    | SnapshotOffer
+    | SnapshotHeld
+    | SnapshotChunk
+    | SnapshotEnd
+    | SnapshotTaken
 )
 
 
@@ -161,6 +192,7 @@ def rows_checksum(rows: tuple[Row, ...], checksum: int) -> int:
     for _, key, value in rows:
         checksum = google_crc32c.extend(google_crc32c.extend(checksum, key), value)
     return checksum
+
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final[msgspec.msgpack.Decoder[Frame]] = msgspec.msgpack.Decoder(Frame)

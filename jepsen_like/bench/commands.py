@@ -12,10 +12,10 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from tercet.net.ctl.latency_files import write_latencies
+from tercet.net.cli.ctl.latency_files import write_latencies
 
 from .compare import Row, compare
-from .load import Load, LoadFailed, parse_load
+from .h2load import Load, LoadFailed, parse_load
 from .targets import COMMANDS, TargetFailed
 
 __all__ = ["bench"]
@@ -124,7 +124,7 @@ def bench(
 
 
 def _measure_ourselves(histories: Path | None, as_json: bool) -> None:
-    from .own import own_speeds  # loads the simulator, which the comparison does not need
+    from .harness_speed import own_speeds  # loads the simulator, which the comparison does not need
 
     table = Table(title="our own instruments, CPU time of one process")
     for name in ("what", "measured", "unit", "budget", ""):
@@ -141,7 +141,7 @@ def _measure_ourselves(histories: Path | None, as_json: bool) -> None:
 
 
 def _measure_machines(loads: list[Load], seconds: float, rounds: int, as_json: bool) -> None:
-    from .machines import measure_machines
+    from .state_machines import measure_machines
 
     table = Table(title="three members, calls a second; ratio to our Put in the same rounds")
     for name in ("load", "call", "calls/s", "ratio", "CPU µs/call"):

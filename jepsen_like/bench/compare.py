@@ -19,7 +19,7 @@ from typing import TypeAlias
 
 from tercet.net.telemetry.latencies import PERCENTILES, Latencies, merged
 
-from .load import Load, LoadFailed, Measurement, run_h2load
+from .h2load import Load, LoadFailed, Measurement, run_h2load
 from .payloads import OPERATIONS, V2_OPERATIONS, Operation
 from .targets import Target
 
@@ -139,9 +139,7 @@ def _round(
     """Start fresh clusters of every target and run every operation on each in turn."""
     with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as folder, ExitStack() as stack:
         flags = ("--enable-v2",) if operations is V2_OPERATIONS else ()
-        targets = [
-            stack.enter_context(Target(name, count, Path(folder).resolve(), flags)) for name in names
-        ]
+        targets = [stack.enter_context(Target(name, count, Path(folder).resolve(), flags)) for name in names]
         for target in targets:
             _seed(target, operations)
         requests = {o.name: _requests(seconds, load, o, _GUESS.get(load, 20_000.0)) for o in operations}
@@ -153,7 +151,10 @@ def _round(
 
 
 def _rows(
-    names: Sequence[str], count: int, loads: Sequence[Load], operations: Sequence[Operation],
+    names: Sequence[str],
+    count: int,
+    loads: Sequence[Load],
+    operations: Sequence[Operation],
     samples: _Samples,
 ) -> Iterator[Row]:
     reference = names[-1]

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import trio
 
-from tercet.core.wire.http2_frames import PREFACE, settings_frame
-from tercet.net.real.descriptors import raise_open_files_limit
+from tercet.core.wire.http2.frames import PREFACE, settings_frame
+from tercet.net.real.fd_limit import raise_open_files_limit
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection
 
-from .crowds import Figure
 from .targets import Target, TargetFailed
+from .watch_lease_scale import Figure
 
 __all__ = ["connection_figures"]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tercet.core.custom.declare import StateMachine, command, query
+from tercet.core.statemachine.declare import StateMachine, command, query
 
 __all__ = ["Counter"]
 

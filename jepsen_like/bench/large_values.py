@@ -12,13 +12,13 @@ from pathlib import Path
 import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.connection import GrpcConnection
+from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.dial import Dialer
 from tercet.net.real.world import real_world
 
-from .crowds import Figure
 from .stalls import beside, large_request, scale_client
 from .targets import Target
+from .watch_lease_scale import Figure
 
 __all__ = ["large_value_figures"]
 

@@ -62,8 +62,12 @@ OPERATIONS: tuple[Operation, ...] = (
     Operation("range-linearizable-after-puts", _RANGE, _range(False), writes=False, weight=1.0),
     Operation("json-range", "/v3/kv/range", _json(key=_text(KEY)), writes=False, weight=0.2, http1=True),
     Operation(
-        "json-put", "/v3/kv/put", _json(key=_text(KEY), value=_text(b"v" * VALUE_BYTES)),
-        writes=True, weight=0.2, http1=True,
+        "json-put",
+        "/v3/kv/put",
+        _json(key=_text(KEY), value=_text(b"v" * VALUE_BYTES)),
+        writes=True,
+        weight=0.2,
+        http1=True,
     ),
 )
 

@@ -24,13 +24,13 @@ import trio
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from .connections import connection_figures
-from .crowds import Figure, lease_figures, watcher_figures
+from .h2load import Load, run_h2load
 from .large_values import large_value_figures
-from .load import Load, run_h2load
 from .payloads import VALUE_BYTES, grpc_frame
 from .stalls import deletion_figures, fill, large_request, longest_put, reading_figures, scale_client
 from .targets import Target
-from .waiters import waiter_figures
+from .v2_watchers import waiter_figures
+from .watch_lease_scale import Figure, lease_figures, watcher_figures
 
 __all__ = ["PARTS", "ScaleRow", "measure_scale"]
 

@@ -18,17 +18,23 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client import Client, open_client
-from tercet.net.client.values import Put
+from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc.values import Put
 from tercet.net.real.world import real_world
 
-from .crowds import Figure
-from .load import Load, run_h2load
+from .h2load import Load, run_h2load
 from .payloads import VALUE_BYTES, grpc_frame
 from .targets import Target
+from .watch_lease_scale import Figure
 
 __all__ = [
-    "beside", "deletion_figures", "fill", "large_request", "longest_put", "reading_figures", "scale_client",
+    "beside",
+    "deletion_figures",
+    "fill",
+    "large_request",
+    "longest_put",
+    "reading_figures",
+    "scale_client",
 ]
 
 _BESIDE = b"/beside"

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
-from ..ports import held_ports
+from ..real.port_reservation import held_ports
 
 __all__ = ["COMMANDS", "Target", "TargetFailed", "cpu_seconds"]
 

@@ -22,8 +22,8 @@ from operator import attrgetter
 
 import msgspec
 
-from ..history import Answer, History, Operation, Watch
-from .etcd_facts import ELSEWHERE, Contradiction, Facts, collect, revision_of
+from ..history.format import Answer, History, Operation, Watch
+from .etcd_evidence import ELSEWHERE, Contradiction, Facts, collect, revision_of
 from .etcd_replay import replay
 from .verdict import Limits, Meter, Verdict
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final, TypeAlias
 
-from ..history import Answer, Kv, Request, View
-from ..picture import shown
+from ..history.format import Answer, Kv, Request, View
+from ..history.timeline import shown
 
 __all__ = ["Store", "Version", "check_get", "compare_kvs", "in_range", "matching", "text_of"]
 

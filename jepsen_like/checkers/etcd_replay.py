@@ -17,11 +17,11 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ..history import Header, Operation, Txn
-from .etcd_authors import Authors, Candidate
-from .etcd_facts import Contradiction, Facts
+from ..history.format import Header, Operation, Txn
+from .etcd_evidence import Contradiction, Facts
+from .etcd_indeterminate import Authors, Candidate
+from .etcd_model import Effects, execute
 from .etcd_ranges import Store, Version, text_of
-from .etcd_store import Effects, execute
 from .verdict import Meter
 
 __all__ = ["Replay", "replay"]

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from ..history import Answer, History, Kv, Operation, Request, Txn, Watch, WatchEvent
+from ..history.format import Answer, History, Kv, Operation, Request, Txn, Watch, WatchEvent
 
 __all__ = ["as_etcd_tells"]
 

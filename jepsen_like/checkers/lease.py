@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ..history import Header, History, Operation
+from ..history.format import Header, History, Operation
 from .verdict import Verdict
 
 __all__ = ["check_leases"]

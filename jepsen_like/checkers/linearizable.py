@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..history import Operation
+from ..history.format import Operation
 from .models import Model
 from .verdict import Limits, Meter, Verdict
 from .wgl import partitions, search

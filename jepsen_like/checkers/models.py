@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, Protocol, TypeAlias
 
-from ..history import Answer, Operation, Result, Scalar, Term, Txn, Value
+from ..history.format import Answer, Operation, Result, Scalar, Term, Txn, Value
 
 __all__ = ["IMPOSSIBLE", "MODELS", "CasRegister", "Impossible", "KeyValue", "Model", "Register", "State"]
 

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..history import Answer, History, Kv, Operation, Watch
+from ..history.format import Answer, History, Kv, Operation, Watch
 from .verdict import Verdict
 
 __all__ = ["check_v2", "validate_v2"]

@@ -13,7 +13,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from ..history import Operation, Watch
+from ..history.format import Operation, Watch
 
 __all__ = ["EXIT_CODES", "Limits", "Meter", "Status", "Verdict", "worst"]
 

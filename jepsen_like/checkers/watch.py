@@ -17,11 +17,11 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ..history import History, Kv, Operation, Watch, WatchBatch, WatchEvent
+from ..history.format import History, Kv, Operation, Watch, WatchBatch, WatchEvent
+from .auto_compaction import compactions_of, highest
 from .etcd import EtcdCheck
+from .etcd_model import execute
 from .etcd_ranges import Store, Version, in_range, text_of
-from .etcd_store import execute
-from .retention import compactions_of, highest
 from .verdict import Verdict
 
 __all__ = ["Change", "changes", "check_watches", "without_progress"]

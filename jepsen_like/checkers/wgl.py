@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from ..history import Operation
+from ..history.format import Operation
 from .models import Impossible, Model, State
 from .verdict import Limits, Meter, Status
 

@@ -26,9 +26,9 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from ..bench.targets import Target, TargetFailed
+from .canaries import FLAGS, Vault
 from .peer import PeerTarget
 from .run import Endpoint, Tally, fuzz
-from .vault import FLAGS, Vault
 
 __all__ = ["fuzz_command"]
 

@@ -7,12 +7,12 @@ import json
 import random
 from typing import Any, Final
 
-from tercet.net.server.gateway import PREFIXES, ROUTES
+from tercet.net.server.gateway.gateway import PREFIXES, ROUTES
 
-from .damage import damage_bytes
-from .every import Guise, every_json
 from .messages import PREFIX
-from .old_api import v2_requests
+from .mutate import damage_bytes
+from .seed_corpus import Guise, every_json
+from .v2 import v2_requests
 
 __all__ = ["http1_stream"]
 

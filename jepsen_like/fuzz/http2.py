@@ -9,11 +9,11 @@ from typing import Final
 from hpack import Encoder, HeaderTuple
 
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2_frames import FRAME, PREFACE, settings_frame
+from tercet.core.wire.http2.frames import FRAME, PREFACE, settings_frame
 
-from .damage import damage_bytes, damage_pieces
-from .every import Guise, every
 from .messages import ask, change, garbage
+from .mutate import damage_bytes, damage_pieces
+from .seed_corpus import Guise, every
 
 __all__ = ["http2_stream"]
 

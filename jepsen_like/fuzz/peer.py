@@ -24,7 +24,7 @@ from tercet.core.wire.peer import (
     encode,
 )
 
-from .damage import damage_bytes
+from .mutate import damage_bytes
 
 __all__ = ["PeerTarget", "peer_stream"]
 

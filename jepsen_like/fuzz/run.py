@@ -19,16 +19,16 @@ from typing import Final
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.core.wire.http2_frames import PREFACE
+from tercet.core.wire.http2.frames import PREFACE
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC
-from tercet.net.client import Client
+from tercet.net.client.rpc import Client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 
-from .every import PLAIN
+from .canaries import Vault
 from .peer import PeerTarget
+from .seed_corpus import PLAIN
 from .streams import ByteStream, stream_of
-from .vault import Vault
 
 __all__ = ["Endpoint", "Tally", "fuzz", "legible"]
 

@@ -15,10 +15,10 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from .every import PLAIN, Guise
 from .http import http1_stream
 from .http2 import http2_stream
 from .peer import PeerTarget, peer_stream
+from .seed_corpus import PLAIN, Guise
 
 __all__ = ["ByteStream", "Ending", "Port", "stream_of"]
 

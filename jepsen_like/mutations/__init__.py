@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from tercet.core.naming import no_such
+from tercet.core.suggest import no_such
 
 from . import (
+    auto_compaction,
     clients,
     corruption_check,
+    lease_auth,
     locks,
-    old_api,
     raft_logs,
     raft_members,
     raft_reads,
     raft_stability,
     raft_votes,
-    replicated,
-    retention,
     state_machines,
     storage,
     tokens,
+    v2,
     watches,
 )
 from .mutation import Mutation
@@ -28,8 +28,8 @@ __all__ = ["MUTATIONS", "Mutation", "resolve_mutation"]
 MUTATIONS: dict[str, Mutation] = {
     mutation.name: mutation
     for module in (
-        raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, replicated, watches,
-        clients, tokens, retention, old_api, corruption_check, locks, state_machines,
+        raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
+        clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from tercet.net.client import Client
-from tercet.net.client.calls import Call, Calls
-from tercet.net.client.watch import Watch
-from tercet.net.database.views import Views
+from tercet.net.client.observe import Views
+from tercet.net.client.rpc import Client
+from tercet.net.client.rpc.channel import Call, Calls
+from tercet.net.client.rpc.watch import Watch
 
 from .mutation import Mutation, replaced
 

@@ -6,16 +6,16 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from tercet.core.raft import Entry, SnapshotMeta, starting
+from tercet.core.raft import Entry, SnapshotMeta, initial_state
 from tercet.core.raft.log import Log
-from tercet.net.client import Client
+from tercet.net.client.rpc import Client
 
 from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
 _call = Client.call
-_log = starting._log
+_log = initial_state._log
 
 
 async def _call_again(
@@ -42,7 +42,7 @@ def _log_up_to_the_snapshot(entries: tuple[Entry, ...], snapshot: SnapshotMeta |
 
 
 def _b36() -> AbstractContextManager[None]:
-    return replaced(starting, "_log", _log_up_to_the_snapshot)
+    return replaced(initial_state, "_log", _log_up_to_the_snapshot)
 
 
 MUTATIONS = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from tercet.net.upkeep.corruption import CorruptionCheck
+from tercet.net.background.corruption_check import CorruptionCheck
 
 from .mutation import Mutation, replaced
 

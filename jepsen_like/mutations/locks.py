@@ -9,11 +9,12 @@ from typing import Any
 import msgspec
 import trio
 
-from tercet.core.mvcc import pages, ranges
+from tercet.core.mvcc import pagination, ranges
 from tercet.core.mvcc.record import Record, make_record, without_value
-from tercet.net.client.lease import KeepAlive
-from tercet.net.client.values import Get
-from tercet.net.database import guard, lease, line
+from tercet.net.client import lease
+from tercet.net.client.recipes import mutex, ownership
+from tercet.net.client.rpc.lease import KeepAlive
+from tercet.net.client.rpc.values import Get
 
 from .mutation import Mutation, replaced
 
@@ -33,7 +34,7 @@ def keys_only_without_lease() -> Iterator[None]:
     """Make servers in this process omit the lease from ``keys_only`` ranges, as etcd 3.7 does. Not a bug."""
     with (
         replaced(ranges, "without_value", _without_value_and_lease),
-        replaced(pages, "without_value", _without_value_and_lease),
+        replaced(pagination, "without_value", _without_value_and_lease),
     ):
         yield
 
@@ -45,7 +46,7 @@ def _get_keys_only(*arguments: Any, **options: Any) -> Get:
 
 @contextmanager
 def _keys_only_lease() -> Iterator[None]:
-    with keys_only_without_lease(), replaced(line, "Get", _get_keys_only):
+    with keys_only_without_lease(), replaced(mutex, "Get", _get_keys_only):
         yield
 
 
@@ -54,7 +55,7 @@ async def _never_raise(*_: object) -> None:
 
 
 def _unwatched_key() -> AbstractContextManager[None]:
-    return replaced(guard, "_raise_on_loss", _never_raise)
+    return replaced(ownership, "_raise_on_loss", _never_raise)
 
 
 async def _exit_without_clock_check(self: KeepAlive, *error: Any) -> bool:
@@ -76,7 +77,7 @@ def _unreported_loss() -> Iterator[None]:
     with (
         replaced(KeepAlive, "__aexit__", _exit_without_clock_check),
         replaced(lease, "_say_goodbye", _revoke_unchecked),
-        replaced(guard, "confirm_key", _skip_confirmation),
+        replaced(ownership, "confirm_key", _skip_confirmation),
     ):
         yield
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Literal
 
-from tercet.sim.explorer.exhaustive.scope import Scope
+from tercet.sim.model.exhaustive.scope import Scope
 
 __all__ = ["Mutation", "replaced", "rerouted"]
 

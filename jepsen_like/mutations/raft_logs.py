@@ -13,13 +13,13 @@ from tercet.core.raft import (
     Entry,
     Progress,
     ProgressState,
-    following,
+    follower,
     progress,
     replication,
 )
 from tercet.core.raft.log import Log
 from tercet.core.raft.state import Duty
-from tercet.sim.explorer.exhaustive.scope import Scope
+from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced
 
@@ -75,7 +75,7 @@ def _start_over(peer: Progress, reply: AppendReply, log: Log) -> Progress | None
 
 @contextmanager
 def _b6() -> Iterator[None]:
-    with _leader_starts_over(), replaced(following, "acknowledged_index", _acknowledge_all):
+    with _leader_starts_over(), replaced(follower, "acknowledged_index", _acknowledge_all):
         yield
 
 
@@ -84,15 +84,15 @@ def _leader_starts_over() -> AbstractContextManager[None]:
 
 
 def _b7() -> AbstractContextManager[None]:
-    return replaced(following, "reconcile", _truncate_always)
+    return replaced(follower, "reconcile", _truncate_always)
 
 
 def _b8() -> AbstractContextManager[None]:
-    return replaced(following, "commit_told", _commit_what_leader_says)
+    return replaced(follower, "commit_told", _commit_what_leader_says)
 
 
 def _ack_before_fsync() -> AbstractContextManager[None]:
-    return replaced(following, "acknowledge", _acknowledge_at_once)
+    return replaced(follower, "acknowledge", _acknowledge_at_once)
 
 
 HARMLESS = Mutation(

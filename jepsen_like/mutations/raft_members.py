@@ -18,7 +18,7 @@ from tercet.core.raft import (
     SnapshotInstalled,
     SnapshotRequest,
     election,
-    following,
+    follower,
     proposals,
     quorum,
     replication,
@@ -26,7 +26,7 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.quorum import VoteResult, quorum_value
 from tercet.core.raft.state import Duty, Leadership
-from tercet.sim.explorer.exhaustive.scope import Scope
+from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced, rerouted
 
@@ -35,7 +35,7 @@ __all__ = ["MUTATIONS"]
 _step = sys.modules["tercet.core.raft.step"]  # the package's own ``step`` is the function
 _careful_may_campaign = election.may_campaign
 _careful_on_append_reply = replication.on_append_reply
-_careful_on_heartbeat = following.on_heartbeat_request
+_careful_on_heartbeat = follower.on_heartbeat_request
 _careful_on_snapshot = snapshot.on_snapshot_request
 _careful_installed = snapshot.installed
 

@@ -7,16 +7,16 @@ from contextlib import AbstractContextManager, contextmanager
 
 from msgspec.structs import replace
 
-from tercet.core.raft import Config, RaftState, leases, reads
+from tercet.core.raft import Config, RaftState, leader_lease, read_index
 from tercet.core.raft.state import Duty, Leadership, PendingRead
-from tercet.sim.explorer.exhaustive.scope import Scope
+from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_careful_ready = reads.leader_is_ready
-_careful_enter = reads._enter
+_careful_ready = read_index.leader_is_ready
+_careful_enter = read_index._enter
 
 
 def _always_ready(state: RaftState) -> bool:
@@ -24,7 +24,7 @@ def _always_ready(state: RaftState) -> bool:
 
 
 def _b15() -> AbstractContextManager[None]:
-    return replaced(reads, "leader_is_ready", _always_ready)
+    return replaced(read_index, "leader_is_ready", _always_ready)
 
 
 def _one_number(leadership: Leadership) -> Leadership:
@@ -36,7 +36,7 @@ def _one_number(leadership: Leadership) -> Leadership:
 
 
 def _b16() -> AbstractContextManager[None]:
-    return replaced(reads, "with_new_round", _one_number)
+    return replaced(read_index, "with_new_round", _one_number)
 
 
 def _ready_alone(state: RaftState) -> bool:
@@ -44,7 +44,7 @@ def _ready_alone(state: RaftState) -> bool:
 
 
 def _b17() -> AbstractContextManager[None]:
-    return replaced(reads, "leader_is_ready", _ready_alone)
+    return replaced(read_index, "leader_is_ready", _ready_alone)
 
 
 def _long_lease(config: Config) -> int:
@@ -57,19 +57,22 @@ def _no_promise(state: RaftState) -> bool:
 
 @contextmanager
 def _b18() -> Iterator[None]:
-    with replaced(leases, "lease_ticks", _long_lease), replaced(leases, "promises_kept", _no_promise):
+    with (
+        replaced(leader_lease, "lease_ticks", _long_lease),
+        replaced(leader_lease, "promises_kept", _no_promise),
+    ):
         yield
 
 
 def _answer_at_once(state: RaftState, asker: int, context: int, duty: Duty) -> RaftState:
     if not _careful_ready(state):
         return _careful_enter(state, asker, context, duty)
-    reads._answer(state, PendingRead(asker, context, state.commit_index, 0), duty)
+    read_index._answer(state, PendingRead(asker, context, state.commit_index, 0), duty)
     return state
 
 
 def _b19() -> AbstractContextManager[None]:
-    return replaced(reads, "_enter", _answer_at_once)
+    return replaced(read_index, "_enter", _answer_at_once)
 
 
 MUTATIONS = (

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from tercet.core.raft import RaftState, VoteReply, VoteRequest, election
 from tercet.core.raft.log import Log
 from tercet.core.raft.state import Duty
-from tercet.sim.explorer.exhaustive.scope import Scope
+from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced
 

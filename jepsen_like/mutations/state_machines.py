@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager
 from hashlib import blake2b
 from typing import Any, Final
 
-from tercet.core.custom import sets
-from tercet.core.custom.declare import StateMachine
-from tercet.core.custom.definition import Function
 from tercet.core.rpc_errors import RpcRejected, Status
+from tercet.core.statemachine import sets
+from tercet.core.statemachine.declare import StateMachine
+from tercet.core.statemachine.definition import Function
 from tercet.net.world import CURRENT_WORLD
 
 from .mutation import Mutation, replaced

@@ -9,16 +9,16 @@ from typing import Any
 
 import msgspec
 
-from tercet.core.durable import META_BUCKET, Meta
+from tercet.core.backend_schema import META_BUCKET, Meta
 from tercet.core.machine import Machine
 from tercet.core.raft import RaftState
 from tercet.core.raft.types import Effects, Persisted
 from tercet.core.wal import Tail
-from tercet.net.loop.core_loop import CoreLoop
+from tercet.net.node.core_loop import CoreLoop
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.server.startup_gate import StartupGate
-from tercet.net.storage.keeper import Keeper, KeptNode
-from tercet.net.storage.log import Storage
+from tercet.net.storage.committer import Keeper, KeptNode
+from tercet.net.storage.wal import Storage
 from tercet.net.world import Backend, Change, Probe
 
 from .mutation import Mutation, replaced

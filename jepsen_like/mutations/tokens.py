@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from tercet.core.auth.tokens import SimpleTokens, digest_of
 from tercet.core.auth.values import Identity
 from tercet.net.auth.jwt import JwtTokens
-from tercet.net.client import Client
+from tercet.net.client.rpc import Client
 
 from .mutation import Mutation, replaced
 

@@ -10,7 +10,7 @@ from tercet.core.mvcc.history import History, first_kept
 from tercet.core.mvcc.record import Event
 from tercet.core.mvcc.watch_index import WatchIndex
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.watch import Watch
+from tercet.net.client.rpc.watch import Watch
 from tercet.net.server.services.watch import _Stream
 from tercet.net.server.services.watch_hub import WatchHub
 from tercet.net.server.services.watcher import Watcher

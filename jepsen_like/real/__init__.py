@@ -2,6 +2,6 @@
 
 from .load import Load, Report
 from .processes import Fleet, FleetFailed
-from .scenes import catch_up, grow, move_leaders, replace
+from .scenarios import catch_up, grow, move_leaders, replace
 
 __all__ = ["Fleet", "FleetFailed", "Load", "Report", "catch_up", "grow", "move_leaders", "replace"]

@@ -15,7 +15,7 @@ import trio
 from ..checkers.verdict import EXIT_CODES
 from .load import Report
 from .processes import FleetFailed
-from .scenes import catch_up, grow, move_leaders, replace
+from .scenarios import catch_up, grow, move_leaders, replace
 
 __all__ = ["real", "told"]
 

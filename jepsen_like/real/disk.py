@@ -13,7 +13,7 @@ from .processes import Fleet
 
 __all__ = ["DAMAGES", "ProcessDisk"]
 
-#: Kinds of ``sim.faults.KINDS`` that ``ProcessDisk.damage`` knows.
+#: Kinds of ``sim.faults.catalog.KINDS`` that ``ProcessDisk.damage`` knows.
 DAMAGES: Final = ("rot", "cut-tail")
 
 

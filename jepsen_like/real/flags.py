@@ -1,7 +1,7 @@
 """Flags that real members are started with, so that a run of seconds comes to code that is rare else.
 
-They are to processes what ``sim.sizes`` is to simulated members: drawn small by the seed, written into the
-plan, given to every member. Which of them a program has, its ``--help`` says.
+They are to processes what ``sim.faults.knobs`` is to simulated members: drawn small by the seed, written
+into the plan, given to every member. Which of them a program has, its ``--help`` says.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import cache
 from types import MappingProxyType
 from typing import Final
 
-from tercet.sim.seeds import stream
+from tercet.sim.engine.seeds import stream
 
 __all__ = ["FLAGS", "SMALL", "draw_flags", "entries_kept", "flags_of_fields", "words_of"]
 

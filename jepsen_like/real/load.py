@@ -15,15 +15,15 @@ from typing import Any, cast
 import msgspec
 import trio
 
-from tercet.net.client import Client, open_client
+from tercet.net.client.rpc import Client, open_client
 from tercet.net.real.world import real_world
 from tercet.net.telemetry.latencies import PERCENTILES, Latencies
 from tercet.net.world import World
 
+from ..checkers.dispatch import check_history
 from ..checkers.verdict import Limits, Verdict
-from ..checking import check_history
-from ..history import Answer, History, Operation
-from ..workloads.mix import Profile, Workload
+from ..history.format import Answer, History, Operation
+from ..workloads.kv import Profile, Workload
 from .processes import Fleet
 
 __all__ = ["Load", "RealSetting", "Report"]

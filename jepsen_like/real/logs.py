@@ -6,7 +6,7 @@ from datetime import datetime
 
 import msgspec
 
-from tercet.sim.host import LogLine
+from tercet.sim.world.host import LogLine
 
 __all__ = ["lines_of"]
 

@@ -17,13 +17,13 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client import Client, open_client
+from tercet.net.client.rpc import Client, open_client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
-from tercet.sim.operator import LOGIN, logged_in
+from tercet.sim.faults.operator import LOGIN, logged_in
 
-from ..ports import HOST, held_ports
-from ..workloads.mix import PROFILES, is_limited
+from ..workloads.kv import PROFILES, is_limited
+from .port_reservation import HOST, held_ports
 
 __all__ = ["TOKEN", "Fleet", "FleetFailed", "NeverStarted", "require_whole_api"]
 

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from ..experiment import Outcome, Plan
-from ..shrinking import shrink_plan
-from ..store import save_run
-from .against import Kept, carry_out_for_real
+from ..campaign.plan import Outcome, Plan
+from ..campaign.shrink import shrink_plan
+from ..campaign.store import save_run
 from .processes import NeverStarted
+from .runner import Kept, carry_out_for_real
 
 __all__ = ["TRIES", "shrink_for_real"]
 

@@ -1,7 +1,8 @@
-"""What ``sim.world.SimWorld`` and ``sim.cluster.Cluster`` are to faults and operators, for real processes.
+"""What ``sim.world.world.SimWorld`` and ``sim.cluster.Cluster`` are to faults and operators, for real
+processes.
 
-So ``sim.chaos.Chaos`` plays the same schedules here, with the same breakers where these only touch links and
-lives, and ``sim.operator.Operator`` does its jobs by the same calls.
+So ``sim.faults.nemesis.Chaos`` plays the same schedules here, with the same breakers where these only touch
+links and lives, and ``sim.faults.operator.Operator`` does its jobs by the same calls.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ import msgspec
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client import Client
+from tercet.net.client.rpc import Client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 
-from ..ports import HOST
 from .disk import ProcessDisk
 from .flags import flags_of_fields
+from .network import Machine, Time, Wires
+from .port_reservation import HOST
 from .processes import Fleet, FleetFailed, NeverStarted
-from .wires import Machine, Time, Wires
 
 __all__ = ["Members", "Processes"]
 
@@ -33,7 +34,7 @@ _JOIN_SECONDS: Final = 0.5  # between two attempts to join
 
 
 class Timetable(Time):
-    """Functions that are called when their time comes, as by ``sim.engine.Engine``."""
+    """Functions that are called when their time comes, as by ``sim.engine.engine.Engine``."""
 
     def __init__(self, seed: int, nursery: trio.Nursery) -> None:
         super().__init__(seed)

@@ -14,13 +14,13 @@ from tempfile import TemporaryDirectory
 from types import TracebackType
 
 from tercet.core.errors import TercetError
-from tercet.core.naming import no_such
+from tercet.core.suggest import no_such
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.sim.testbed.breakage import Breakage
+from tercet.sim.testbed.fault_handle import Breakage
 
+from ..real.network import Time, Wires
 from ..real.processes import Fleet, FleetFailed
-from ..real.wires import Time, Wires
-from .side_loop import SideLoop
+from .trio_thread import SideLoop
 
 __all__ = ["LocalCluster", "SpareCluster"]
 

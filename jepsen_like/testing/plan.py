@@ -11,8 +11,8 @@ import re
 
 import msgspec
 
-from tercet.core.naming import no_such
-from tercet.sim.faults import KINDS, Fault, Schedule
+from tercet.core.suggest import no_such
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule
 
 __all__ = ["TestPlan", "read_plan"]
 
@@ -22,7 +22,7 @@ _FAULT = re.compile(
 
 
 class TestPlan(msgspec.Struct, frozen=True):
-    """A seed, the faults, and whether tasks have priorities (``sim.testbed.gate.Priorities``)."""
+    """A seed, the faults, and whether tasks have priorities (``sim.testbed.scheduler_hook.Priorities``)."""
 
     __test__ = False  # for pytest
 

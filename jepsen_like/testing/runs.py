@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from tercet.core.custom.declare import StateMachine
+from tercet.core.statemachine.declare import StateMachine
 from tercet.sim.testbed.world import Happening, SimulatedWorld
 
 from .plan import TestPlan

@@ -13,9 +13,9 @@ from hypothesis import HealthCheck, Phase, Verbosity, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tercet.sim.faults import KINDS, draw_schedule, kinds_named
+from tercet.sim.faults.catalog import KINDS, draw_schedule, kinds_named
 
-from ..shrinking import shrink_schedule
+from ..campaign.shrink import shrink_schedule
 from ..strategies import schedules
 from .plan import TestPlan
 from .runs import Ran

@@ -19,15 +19,15 @@ import hypothesis
 import trio
 from hypothesis import is_hypothesis_test
 
-from tercet.core.custom.declare import StateMachine
 from tercet.core.errors import TercetError
-from tercet.core.naming import no_such
-from tercet.sim.faults import LEADER
+from tercet.core.statemachine.declare import StateMachine
+from tercet.core.suggest import no_such
+from tercet.sim.faults.catalog import LEADER
 
+from .failure_report import tell
 from .plan import TestPlan, read_plan
 from .runs import Ran, Setup, carry_out
 from .search import by_hypothesis, by_seeds, faults_for, for_simulations
-from .story import tell
 
 __tracebackhide__ = True  # pytest shows the test's own code
 

@@ -10,14 +10,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from tercet.sim.operator import logged_in
+from tercet.sim.faults.operator import logged_in
 
-from ..history import Answer, Operation
-from .calls import perform
+from ..history.format import Answer, Operation
+from .clients.operations import perform
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.net.client import Client
+    from tercet.net.client.rpc import Client
     from tercet.sim.run import Setting
 
 __all__ = ["LINGER_SECONDS", "hold_leases"]

@@ -14,7 +14,7 @@ import msgspec
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 
-from ..history import Answer, Header, History, Operation, Result, Watch, WatchBatch
+from ..history.format import Answer, Header, History, Operation, Result, Watch, WatchBatch
 
 __all__ = ["Recorder", "WatchRecord"]
 

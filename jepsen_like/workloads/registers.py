@@ -9,15 +9,15 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from tercet.core.custom.declare import StateMachine, command, query
-from tercet.net.database.machines import call_machine
-from tercet.sim.operator import logged_in
+from tercet.core.statemachine.declare import StateMachine, command, query
+from tercet.net.client.state_machines import call_machine
+from tercet.sim.faults.operator import logged_in
 
-from ..history import Operation
+from ..history.format import Operation
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.net.client import Client
+    from tercet.net.client.rpc import Client
     from tercet.sim.run import Setting
 
 __all__ = ["Registers", "use_registers"]

@@ -16,9 +16,9 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 
-from ..history import Answer, Kv, Operation, Watch, WatchBatch, WatchEvent
+from ..history.format import Answer, Kv, Operation, Watch, WatchBatch, WatchEvent
+from .clients.v2 import V2Client, V2Reply
 from .recorder import Recorder
-from .v2_client import V2Client, V2Reply
 
 if TYPE_CHECKING:
     from tercet.sim.run import Setting
@@ -108,7 +108,6 @@ class _Caller:
         if reply.status >= 400:
             raise Rejected(reply.body["message"])
         return Answer(reply.index, (_kv(reply.node),))
-
 
 
 def _fields(asked: Operation) -> dict[str, str | int]:

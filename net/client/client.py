@@ -1,452 +1,306 @@
-"""The client: calls to a cluster over one connection at a time, which moves on when an endpoint fails.
-
-A call that has not been sent yet tries the next endpoint until its timeout. A read that failed without an
-answer is tried again elsewhere, because reading twice is harmless; a write never is (bug zoo B35): it
-ends in ``OutcomeUnknown``, and its caller decides. Everything goes through the ``World`` ports, so the
-same client drives a real cluster and a simulated one.
-"""
+"""A cluster as an application sees it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, TypeVar, cast, overload
 
 import trio
 
-from tercet.core import rpc_errors
-from tercet.core.errors import OutcomeUnknown
-from tercet.core.rpc_errors import RpcError
-from tercet.core.rpc_errors import Status as Code
-from tercet.core.wire.proto import machines_pb2 as machines
-from tercet.core.wire.proto import rpc_pb2 as rpc
-
-from ..dial import Dialer, read_url
-from ..tls.settings import ClientTls
-from ..world import Connection, World
-from .attempts import RETRY_SECONDS, Attempts, wants_token
-from .calls import Calls
-from .company import CALL
-from .connection import DEFAULT_PATIENCE, GrpcConnection, Patience
-from .errors import NotProcessed, Unreachable
-from .lease import LeaseCalls
-from .range_stream import RANGE_STREAM, may_be_long
-from .values import (
-    Compare,
-    Delete,
-    DeleteResult,
-    Get,
-    GetResult,
-    Member,
-    Operation,
-    Put,
-    PutResult,
-    Status,
-    Txn,
-    TxnResult,
-    header_of,
-    read_delete,
-    read_get,
-    read_put,
-    read_txn,
-)
-from .watch import Watch
+from .conflict import Conflict, write_if
+from .encoding import encode, span_of
+from .lease import Lease, open_lease
+from .observe import Views
+from .recipes.barrier import open_barrier
+from .recipes.election import Election
+from .recipes.mutex import Held, Line
+from .recipes.queue import Queue
+from .recipes.registry import Registry
+from .rpc.client import Client
+from .rpc.values import Compare, Put
+from .state_machines import call_machine
+from .transaction import Transaction, run_transaction
+from .txn_builder import Outcome, Step, run_txn
+from .values import KeyValue, Listing, key_value_of
+from .watch import Changes
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from tercet.core.statemachine.declare import Method
 
-__all__ = ["Client", "open_client"]
+    from ..real.asyncio_bridge import Visit
 
-AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
+__all__ = ["Database"]
 
-Answer = TypeVar("Answer")
-
-
-class _Message(Protocol):
-    def SerializeToString(self) -> bytes: ...
+P = ParamSpec("P")
+R = TypeVar("R")
+Result = TypeVar("Result")
 
 
-def open_client(
-    world: World,
-    endpoints: Sequence[str],
-    *,
-    request_timeout: float = 5.0,
-    tls: ClientTls | None = None,
-    login: tuple[str, str] | None = None,
-    patience: Patience = DEFAULT_PATIENCE,
-) -> Client:
-    """A client for ``async with``.
+class Database:
+    """A cluster's keys; made by ``connect``, for ``async with``. Any number of tasks may use it at once.
 
-    Args:
-        world: The machine the client runs on.
-        endpoints: Client URLs such as ``http://127.0.0.1:2379``; the first is tried first.
-        request_timeout: Seconds a call may take unless it says otherwise; >= 0, with 0 all are too late.
-        tls: For ``https`` endpoints, and for those without a scheme; None: those are plain, and ``https``
-            ones are verified by the system's authorities.
-        login: User name and password, for a cluster with authentication; see ``Client.log_in``.
-        patience: How long a silent endpoint is borne with, whatever a call's own timeout is.
+    Keys and values are text or bytes. Questions are linearizable: they see every write that was answered
+    before. Every call raises ``Rejected`` when nothing happened, and ``OutcomeUnknown`` when a write may have
+    been done, or may still be.
+
+    Example::
+
+        await db.put("greeting", "hello")
+        assert await db.get("greeting") == "hello"
+        assert await db.get(b"greeting") == b"hello"
+        assert await db.delete(prefix="greet") == 1
     """
-    return Client(world, endpoints, request_timeout=request_timeout, tls=tls, login=login, patience=patience)
 
+    def __init__(self, client: Client) -> None:
+        self._unentered = client
+        self._entered = False
+        self._visit: Visit | None = None
 
-class Client(LeaseCalls):
-    """Talks to a cluster; entered as an async context manager. Any number of tasks may call it at once."""
+    @property
+    def _client(self) -> Client:
+        if not self._entered:
+            raise RuntimeError("not connected: use it inside of `async with tercet.connect(...) as db:`")
+        return self._unentered
 
-    def __init__(
-        self,
-        world: World,
-        endpoints: Sequence[str],
-        *,
-        request_timeout: float = 5.0,
-        tls: ClientTls | None = None,
-        login: tuple[str, str] | None = None,
-        patience: Patience = DEFAULT_PATIENCE,
-    ) -> None:
-        if not endpoints or request_timeout < 0:
-            raise ValueError(f"need endpoints and a timeout >= 0, got {endpoints!r} and {request_timeout}")
-        self.world = world
-        self.request_timeout = request_timeout
-        self._endpoints = [(url, read_url(url).authority) for url in endpoints]
-        self._dialer = Dialer(world, tls, protocols=("h2",))
-        self._login = login
-        self._patience = patience
-        #: What goes with every call: the token that ``log_in`` got.
-        self.metadata: tuple[tuple[str, str], ...] = ()
-        self._next = 0
-        self._range_streams = True  # until a member says that it has none
-        self._current: Calls | None = None
-        self._connecting = trio.Lock()
-        self._nurseries: AbstractAsyncContextManager[trio.Nursery]
-        self._nursery: trio.Nursery | None = None
+    async def __aenter__(self) -> Database:
+        if not trio.lowlevel.in_trio_run():
+            from ..real.asyncio_bridge import Visit  # only here: programs on Trio never need it
 
-    async def __aenter__(self) -> Client:
-        self._nurseries = trio.open_nursery()
-        self._nursery = await self._nurseries.__aenter__()
+            self._visit = Visit(self)
+            self._unentered.ping_application = self._visit.thread.ping
+            return cast("Database", await self._visit.__aenter__())
+        await self._unentered.__aenter__()
+        self._entered = True
+        try:
+            await self._unentered.renew_token()
+        except BaseException:
+            self._entered = False
+            await self._unentered.__aexit__(None, None, None)
+            raise
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool:
-        assert self._nursery is not None
-        self._nursery.cancel_scope.cancel()
-        # The body's own error goes on as it is, not in a group.
-        await self._nurseries.__aexit__(None, None, None)
-        return False
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The client URLs it was given, in their order."""
-        return tuple(url for url, _ in self._endpoints)
-
-    # Key-value.
+    ) -> None:
+        if not trio.lowlevel.in_trio_run():
+            assert self._visit is not None
+            await self._visit.__aexit__(kind, error, trace)
+            return
+        self._entered = False
+        await self._unentered.__aexit__(kind, error, trace)
 
     async def put(
         self,
-        key: bytes,
-        value: bytes,
+        key: str | bytes,
+        value: str | bytes,
         *,
-        lease: int = 0,
-        prev_kv: bool = False,
-        timeout: float | None = None,
+        lease: Lease | None = None,
+        if_revision: int | None = None,
+        held: Held | None = None,
         repeatable: bool = False,
-    ) -> PutResult:
-        """Set a key. Raises ``Rejected`` or ``OutcomeUnknown``, like every write here.
-
-        ``repeatable``, here and below: doing it twice comes to the same, so try again after the second.
-        """
-        request = Put(key, value, lease, prev_kv).request()
-        answer = await self.call(
-            "/etcdserverpb.KV/Put", request, rpc.PutResponse.FromString, timeout, repeatable=repeatable
-        )
-        return read_put(answer)
-
-    async def get(
-        self,
-        key: bytes,
-        *,
-        range_end: bytes = b"",
-        serializable: bool = False,
-        revision: int = 0,
-        limit: int = 0,
-        keys_only: bool = False,
-        count_only: bool = False,
-        sort_order: str = "",
-        sort_target: str = "key",
-        timeout: float | None = None,
-    ) -> GetResult:
-        """Read keys; linearizable unless ``serializable``. See ``Get`` for the arguments."""
-        request = Get(
-            key, range_end, serializable, revision, limit, keys_only, count_only, sort_order, sort_target
-        ).request()
-        if self._range_streams and may_be_long(request):
-            read = rpc.RangeStreamResponse.FromString
-            try:
-                streamed = await self.call(RANGE_STREAM, request, read, timeout, repeatable=True)
-                return read_get(streamed.range_response)
-            except RpcError as error:
-                if error.code != Code.UNIMPLEMENTED:
-                    raise
-            self._range_streams = False
-        answer = await self.call(
-            "/etcdserverpb.KV/Range", request, rpc.RangeResponse.FromString, timeout, repeatable=True
-        )
-        return read_get(answer)
-
-    async def delete(
-        self,
-        key: bytes,
-        *,
-        range_end: bytes = b"",
-        prev_kv: bool = False,
-        timeout: float | None = None,
-        repeatable: bool = False,
-    ) -> DeleteResult:
-        """Delete a key or a range."""
-        request = Delete(key, range_end, prev_kv).request()
-        read = rpc.DeleteRangeResponse.FromString
-        answer = await self.call(
-            "/etcdserverpb.KV/DeleteRange", request, read, timeout, repeatable=repeatable
-        )
-        return read_delete(answer)
-
-    async def txn(
-        self,
-        compares: Sequence[Compare] = (),
-        success: Sequence[Operation] = (),
-        failure: Sequence[Operation] = (),
-        *,
-        timeout: float | None = None,
-        repeatable: bool = False,
-    ) -> TxnResult:
-        """Do ``success`` if all compares hold, else ``failure``, at one revision."""
-        request = Txn(tuple(compares), tuple(success), tuple(failure)).request()
-        answer = await self.call(
-            "/etcdserverpb.KV/Txn", request, rpc.TxnResponse.FromString, timeout, repeatable=repeatable
-        )
-        return read_txn(answer)
-
-    async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
-        """Forget what was before ``revision``."""
-        request = rpc.CompactionRequest(revision=revision, physical=physical)
-        await self.call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse.FromString, timeout)
-
-    # Watch; the lease calls are in the base class.
-
-    def watch(
-        self,
-        key: bytes,
-        *,
-        range_end: bytes = b"",
-        start_revision: int = 0,
-        prev_kv: bool = False,
-        progress_notify: bool = False,
-        track_progress: bool = False,
-        seen_revision: int = 0,
-        resume: bool = True,
-    ) -> Watch:
-        """Return a watch, for ``async with``.
+    ) -> int:
+        """Set a key; the revision at which it was done.
 
         Args:
-            key: The key, or the start of the range.
-            range_end: The exclusive end of the range; empty: one key.
-            start_revision: The first revision to deliver; 0: from now on.
-            prev_kv: Include each key's previous value.
-            progress_notify: Receive the server's periodic progress notifications.
-            track_progress: Also request notifications where that is safe, so that the resume revision of an
-                idle watch stays ahead of compaction.
-            seen_revision: A revision that the caller has seen; a cluster below it was restored. 0: none.
-            resume: Reconnect after a lost stream. False: raise ``ConnectionLost``.
-        """
-        return Watch(
-            self, key, range_end, start_revision, prev_kv=prev_kv, progress_notify=progress_notify,
-            track_progress=track_progress, seen_revision=seen_revision, resume=resume,
-        )  # fmt: skip
-
-    # The cluster.
-
-    async def status(self, *, timeout: float | None = None) -> Status:
-        """The state of the member that answers."""
-        answer = await self.call(
-            "/etcdserverpb.Maintenance/Status",
-            rpc.StatusRequest(),
-            rpc.StatusResponse.FromString,
-            timeout,
-            repeatable=True,
-        )
-        return Status(
-            header_of(answer.header),
-            answer.version,
-            answer.leader,
-            answer.raftIndex,
-            answer.raftTerm,
-            answer.raftAppliedIndex,
-            tuple(answer.errors),
-        )
-
-    async def members(
-        self, *, linearizable: bool = False, timeout: float | None = None
-    ) -> tuple[Member, ...]:
-        """The cluster's members.
-
-        Args:
-            linearizable: After every change that was answered before. Otherwise as the answering member
-                knows them, which may have heard less, but needs no majority.
-            timeout: In seconds; None: the client's.
-        """
-        answer = await self.call(
-            "/etcdserverpb.Cluster/MemberList",
-            rpc.MemberListRequest(linearizable=linearizable),
-            rpc.MemberListResponse.FromString,
-            timeout,
-            repeatable=True,
-        )
-        return tuple(
-            Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in answer.members
-        )
-
-    # Calls and connections.
-
-    async def log_in(self) -> None:
-        """Get a token for the calls to come. Does nothing without a user name.
+            key: Any text or bytes, but not empty.
+            value: Up to 1.5 MB.
+            lease: The key goes when this does; None: it stays.
+            if_revision: Only if the key was last put at this revision; 0: only if it is not there.
+            held: Only as long as this lock, office or job is held.
+            repeatable: Doing it twice comes to the same, so try again when the outcome is unknown. Not with
+                ``if_revision``: the second attempt would find the first one's work, and call it a conflict.
 
         Raises:
-            RpcError: The name or password is wrong, or authentication is not enabled.
+            Conflict: The key is at another revision than ``if_revision``, or ``held`` was lost.
         """
-        if self._login is None:
-            return
-        request = rpc.AuthenticateRequest(name=self._login[0], password=self._login[1])
-        answer = await self.call(
-            AUTHENTICATE, request, rpc.AuthenticateResponse.FromString, repeatable=True
+        put = Put(encode(key), encode(value), lease.id if lease is not None else 0)
+        if if_revision is None and held is None:
+            done = await self._client.put(put.key, put.value, lease=put.lease, repeatable=repeatable)
+            return done.header.revision
+        conditions = [] if if_revision is None else [Compare.mod_revision(put.key, "=", if_revision)]
+        again = repeatable and not conditions
+        revision = await write_if(self._client, conditions, [put], held, repeatable=again)
+        if not revision:
+            raise Conflict(f"{key!r} is not at revision {if_revision} any more; read it and try again")
+        return revision
+
+    async def get(self, key: AnyStr) -> AnyStr | None:
+        """The value of a key; None when it is not there."""
+        found = await self.entry(key)
+        return None if found is None else found.value
+
+    async def entry(self, key: AnyStr) -> KeyValue[AnyStr] | None:
+        """A key's value with its revisions and lease; None when it is not there."""
+        rows = await self.range(key)
+        return rows[0] if rows else None
+
+    async def range(
+        self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, limit: int = 0, revision: int = 0
+    ) -> Listing[AnyStr]:
+        """Keys with their values, in order of the keys.
+
+        Args:
+            key: One key.
+            prefix: All keys that begin so; "" for all that there are.
+            limit: At most so many; 0: all.
+            revision: As they were then; 0: now.
+        """
+        (start, end), read = span_of(key, prefix)
+        found = await self._client.get(start, range_end=end, limit=limit, revision=revision)
+        rows = tuple(key_value_of(row, read) for row in found.kvs)
+        return Listing(rows, revision or found.header.revision, found.more)
+
+    async def delete(
+        self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, repeatable: bool = False
+    ) -> int:
+        """Delete a key, or all that begin with ``prefix``; how many there were.
+
+        ``repeatable``: try again when the outcome is unknown; then the number may be too small.
+        """
+        (start, end), _ = span_of(key, prefix)
+        return (await self._client.delete(start, range_end=end, repeatable=repeatable)).deleted
+
+    def watch(
+        self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, since: int | None = None
+    ) -> Changes[AnyStr]:
+        """Return the changes of a key, or of all keys with a prefix, each exactly once and in order.
+
+        Args:
+            key: One key.
+            prefix: All keys that start with it.
+            since: Deliver the changes after this revision, which the cluster must have reached; a higher one
+                raises ``ClusterRestored``. With a listing's ``revision`` the watch continues that listing
+                without a gap or an overlap. None: from now on.
+        """
+        (start, end), read = span_of(key, prefix)
+        watch = self._client.watch(
+            start,
+            range_end=end,
+            start_revision=0 if since is None else since + 1,
+            track_progress=True,
+            seen_revision=since or 0,
         )
-        self.metadata = (("token", answer.token),)
+        return Changes(watch, read)
 
-    def lacks_token(self, refusal: str) -> bool:
-        """Whether it was for want of a good token that something was refused, and another can be had."""
-        return self._login is not None and wants_token(refusal)
+    def views(self, *, prefix: AnyStr) -> Views[dict[AnyStr, AnyStr]]:
+        """All keys that begin with ``prefix`` with their values, and again each time that they have changed.
 
-    async def renew_token(self) -> None:
-        """Go on with another token, or with none when authentication has been turned off."""
-        try:
-            await self.log_in()
-        except RpcError as error:
-            if error.message != rpc_errors.AUTH_NOT_ENABLED.message:
-                raise
-            self.metadata = ()
+        For settings and tables that a program follows; see ``watch`` for every single change.
+        """
+        span, _ = span_of(None, prefix)
 
-    async def command(self, machine: str, method: str, arguments: str) -> str:
-        """Call a command of a state machine of users, with others that wait on this client if there are any.
+        async def look() -> tuple[dict[AnyStr, AnyStr], int]:
+            found = await self.range(prefix=prefix)
+            return found.as_dict(), found.revision
+
+        return Views(self._client, span, look)
+
+    async def txn(
+        self, *, when: Sequence[Compare] = (), then: Sequence[Step] = (), otherwise: Sequence[Step] = ()
+    ) -> Outcome:
+        """Do ``then`` if all conditions hold, else ``otherwise``, at one revision.
+
+        Conditions and operations are made from keys: ``Key("a").value == "1"``, ``Key("a").put("2")``.
+        """
+        return await run_txn(self._client, when, then, otherwise)
+
+    async def transaction(
+        self, function: Callable[[Transaction], Awaitable[Result]], *, held: Held | None = None
+    ) -> Result:
+        """Run a function that reads and writes, as if nobody else did meanwhile; what it returns.
+
+        It runs again when others have changed what it read, so it should do nothing but through its
+        transaction. An unknown outcome is raised, never tried again.
 
         Args:
-            arguments: As in a ``CallRequest``.
+            function: An async function of the ``Transaction``.
+            held: Only as long as this is held.
 
-        Returns:
-            The JSON of its result.
+        Raises:
+            Conflict: ``held`` was lost, or others came between a hundred times; nothing was written.
         """
-        connection, had_token = self._current, bool(self.metadata)
-        if connection is not None and connection.usable:
-            company = connection.company
-            try:
-                result = await company.call((machine, method), arguments, self.metadata, self.request_timeout)
-            except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                verdict = Attempts(CALL, b"", False).judge(error, had_token, self._login is not None)
-                if verdict.leave:
-                    self.leave(connection)
-                if verdict.give_up:
-                    raise
-            else:
-                if result is not None:
-                    return result
-        # Nothing has happened yet.
-        request = machines.CallRequest(machine=machine, method=method, arguments=arguments)
-        return (await self.call(CALL, request, machines.CallResponse.FromString)).result
+        return await run_transaction(self._client, function, held)
 
-    async def call(
-        self,
-        path: str,
-        request: _Message,
-        read: Callable[[bytes], Answer],
-        timeout: float | None = None,
-        *,
-        repeatable: bool = False,
-    ) -> Answer:
-        """Make one unary call.
+    def lease(self, ttl: int = 5) -> AbstractAsyncContextManager[Lease]:
+        """A lease that is kept alive while the body runs, and given back at its end.
+
+        Its keys are deleted at exit, or ``ttl`` seconds after this program dies.
+
+        Raises:
+            LeaseLost: The lease was not renewed in time, or it was revoked, which the next renewal detects
+                within 2 s. The body was cancelled; if it blocked instead, the error is raised at exit.
+        """
+        return open_lease(self._client, ttl)
+
+    def lock(
+        self, name: str | bytes, *, ttl: int = 5, wait: float | None = None
+    ) -> AbstractAsyncContextManager[Held]:
+        """Hold a lock while the body runs.
 
         Args:
-            path: Service and method.
-            request: The protobuf request.
-            read: Makes the answer of its bytes.
-            timeout: Seconds; None: the client's.
-            repeatable: Doing it twice is harmless: try again when the outcome is unknown.
+            name: Whoever uses the same one, ``etcdctl lock`` included, waits for the others.
+            ttl: Seconds until others get it when this program has died or is cut off.
+            wait: Seconds to wait for it; 0: only if it is free; None: as long as it takes.
+
+        Raises:
+            LeaseLost: The lease expired or was revoked, or the lock's key was deleted. The body was
+                cancelled; if it blocked instead, the error is raised at exit. Also raised if the cluster does
+                not confirm at exit, within the client's timeout, that the lock was still held.
+            NotAcquired: Others held it for all of ``wait``; the body did not run.
         """
-        return read(await self._call(Attempts(path, request.SerializeToString(), repeatable), timeout))
+        return Line(self._client, name).hold(b"", ttl, wait)
 
-    async def _call(self, attempts: Attempts, timeout: float | None) -> bytes:
-        with self.world.clock.timeout(self.request_timeout if timeout is None else timeout) as scope:
-            answer = await self._answer(attempts)
-        if scope.cancelled_caught:
-            self.rotate()
-            places = ", ".join(url for url, _ in self._endpoints)
-            raise attempts.last or Unreachable(f"no connection to {places} in time: does it run?")
-        return answer
+    def semaphore(
+        self, name: str | bytes, size: int, *, ttl: int = 5, wait: float | None = None
+    ) -> AbstractAsyncContextManager[Held]:
+        """As ``lock``, for up to ``size`` holders at a time; all must say the same size."""
+        return Line(self._client, name, size).hold(b"", ttl, wait)
 
-    async def _answer(self, attempts: Attempts) -> bytes:
-        """Try until there is an answer, or an error that ends the call; its timeout is the caller's."""
-        while True:
-            connection = await self.connection()
-            attempts.begin()
-            # Other calls keep the old token while a new one is asked for: without any they would be refused.
-            metadata = () if attempts.path == AUTHENTICATE else self.metadata
-            try:
-                ask = connection.gathered if attempts.path == RANGE_STREAM else connection.unary
-                return await ask(attempts.path, attempts.message, metadata)
-            except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                verdict = attempts.judge(error, bool(metadata), self._login is not None)
-                if verdict.leave:
-                    self.leave(connection)
-                if verdict.give_up:
-                    raise
-            if verdict.log_in:
-                await self.renew_token()
-                continue
-            await self.world.clock.sleep(RETRY_SECONDS)
+    def barrier(self, name: str | bytes, parties: int, *, ttl: int = 5) -> AbstractAsyncContextManager[int]:
+        """Begin the body together with others, and go on after it together.
 
-    async def connection(self) -> Calls:
-        """The present connection, or a new one; tries the endpoints in turn for as long as it takes."""
-        current = self._current
-        if current is not None and current.usable:
-            return current
-        async with self._connecting:
-            while self._current is None or not self._current.usable:
-                url, authority = self._endpoints[self._next % len(self._endpoints)]
-                self._next += 1  # should the caller's time end here, the next call begins with another one
-                connection: Connection | None = None
-                try:
-                    with self.world.clock.timeout(self._patience.dial):
-                        connection = await self._dialer.dial(url)
-                except OSError:
-                    pass
-                if connection is None:
-                    await self.world.clock.sleep(RETRY_SECONDS)
-                    continue
-                self._next -= 1
-                assert self._nursery is not None, "the client must be entered first"
-                self._current = self._speak(connection, authority)
-                self._nursery.start_soon(self._current.run)
-            return self._current
+        So many must have come before anybody's body begins, and all must have ended, or died, before
+        anybody goes on. Gives the round's revision, the same for all in it.
 
-    def _speak(self, connection: Connection, authority: str) -> GrpcConnection:
-        """What makes the calls over a new connection."""
-        return GrpcConnection(self.world, connection, authority, self._patience)
+        Args:
+            name: Whoever uses the same one belongs together.
+            parties: How many, 1 to 128.
+            ttl: Seconds until the others go on without this program when it has died or is cut off.
 
-    def rotate(self) -> None:
-        """Use another endpoint for what comes next; open calls go on where they are."""
-        if self._current is not None:
-            self.leave(self._current)
+        Raises:
+            LeaseLost: This party's lease or key was lost, and the others go on without it; see ``lock``.
+        """
+        return open_barrier(self._client, name, parties, ttl)
 
-    def leave(self, connection: Calls) -> None:
-        """As ``rotate``, if that connection is still the present one."""
-        if connection is self._current:
-            self._current = None
-            self._next += 1
-            connection.retire()
+    def election(self, name: AnyStr) -> Election[AnyStr]:
+        """The election of that name: campaign in it, or follow who leads."""
+        return Election(self._client, name)
+
+    def queue(self, name: AnyStr) -> Queue[AnyStr]:
+        """The queue of that name."""
+        return Queue(self._client, name)
+
+    def registry(self, service: AnyStr) -> Registry[AnyStr]:
+        """The registry of a service's instances."""
+        return Registry(self._client, service)
+
+    @overload
+    async def call(self, method: Method[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    async def call(self, method: str, *args: Any, **kwargs: Any) -> Any: ...
+
+    async def call(self, method: Method[..., Any] | str, *args: Any, **kwargs: Any) -> Any:
+        """Call a state machine of your own: ``await db.call(Counter.add, 3)``; what the method returned.
+
+        Args:
+            method: A command or query of the class, or a name such as ``"counter.add"``.
+            args: Its arguments.
+            kwargs: The same by name.
+
+        Raises:
+            Rejected: The method raised, or cannot be called so; nothing has changed.
+        """
+        return await call_machine(self._client, method, args, kwargs)

@@ -1,202 +1,136 @@
-"""Leases: grant, revoke, look at, and keep alive."""
+"""A lease as a scope: its body runs only while the lease lives, and its keys go when the body ends."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from math import inf
+from typing import TypeVar
 
 import trio
 
-from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import RpcError
-from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.errors import OutcomeUnknown, TercetError
+from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcRejected
 
-from .attempts import RETRY_SECONDS
-from .caller import Caller
-from .errors import RequestTimedOut
-from .values import Lease, LeaseState
+from ..world import Clock
+from .rpc.client import Client
+from .rpc.errors import Unreachable
+from .rpc.lease import KeepAlive, trusted_until
+from .rpc.retry import RETRY_SECONDS
 
-__all__ = ["KeepAlive", "LeaseCalls", "trusted_until"]
+__all__ = ["Lease", "LeaseLost", "hold_by_lease", "open_lease"]
 
-KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
-#: The part of a lease's life that its holder counts on: clocks differ, and its last steps take time, too.
-TRUSTED_PART: Final = 0.9
-#: Longest pause between renewals, in seconds. Only a renewal reveals that a lease without keys was revoked.
-RENEWAL_SECONDS_MAX: Final = 2.0
+Gain = TypeVar("Gain")
 
-
-def trusted_until(asked_at: float, ttl: float) -> float:
-    """Until when to trust a lease that was granted or renewed for ``ttl`` seconds on being asked then."""
-    return asked_at + ttl * TRUSTED_PART
+#: How long the end of a scope may take to tell the cluster; the lease ends by itself otherwise.
+GOODBYE_SECONDS = 1.0
 
 
-class LeaseCalls(Caller):
-    """The lease calls of ``Client``."""
+class LeaseLost(OutcomeUnknown):
+    """A scope lost its lease or its key before the body ended, or could not confirm that it still had them.
 
-    #: Returns once the application's event loop has responded. None: the client runs on that loop.
-    ping_application: Callable[[], Awaitable[None]] | None = None
+    The body was cancelled at its next checkpoint. If it had none, it ran to its end, possibly at the same
+    time as the next holder.
 
-    async def wait_for_application(self) -> None:
-        """Wait while the application's event loop is blocked, so that a hung program keeps no lease."""
-        if self.ping_application is not None:
-            await self.ping_application()
+    Example::
 
-    async def lease_grant(
-        self, ttl: int, *, lease_id: int = 0, timeout: float | None = None, repeatable: bool = False
-    ) -> Lease:
-        """Grant a lease of ``ttl`` seconds (the server may give more); id 0: the server chooses.
-
-        ``repeatable``: ask again when the outcome is unknown; a lease that nobody knows ends by itself.
-        """
-        request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
-        answer = await self.call(
-            "/etcdserverpb.Lease/LeaseGrant",
-            request,
-            rpc.LeaseGrantResponse.FromString,
-            timeout,
-            repeatable=repeatable,
-        )
-        return Lease(answer.ID, answer.TTL)
-
-    async def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> None:
-        """End a lease now; its keys are deleted."""
-        request = rpc.LeaseRevokeRequest(ID=lease_id)
-        await self.call(
-            "/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse.FromString, timeout
-        )
-
-    async def lease_time_to_live(
-        self, lease_id: int, *, keys: bool = False, timeout: float | None = None
-    ) -> LeaseState:
-        """How long a lease still lives, and which keys hang on it."""
-        request = rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
-        answer = await self.call(
-            "/etcdserverpb.Lease/LeaseTimeToLive",
-            request,
-            rpc.LeaseTimeToLiveResponse.FromString,
-            timeout,
-            repeatable=True,
-        )
-        return LeaseState(answer.ID, answer.TTL, answer.grantedTTL, tuple(answer.keys))
-
-    async def leases(self, *, timeout: float | None = None) -> tuple[int, ...]:
-        """The ids of all leases."""
-        answer = await self.call(
-            "/etcdserverpb.Lease/LeaseLeases",
-            rpc.LeaseLeasesRequest(),
-            rpc.LeaseLeasesResponse.FromString,
-            timeout,
-            repeatable=True,
-        )
-        return tuple(lease.ID for lease in answer.leases)
-
-    async def lease_keep_alive_once(self, lease_id: int, *, timeout: float | None = None) -> int:
-        """Renew a lease; the seconds it now lives, 0 when there is no such lease."""
-        answer: bytes | None = None
-        with self.world.clock.timeout(self.request_timeout if timeout is None else timeout):
-            try:
-                answer = await self._ask_to_renew(lease_id)
-            except RpcError as error:
-                if not self.lacks_token(error.message):
-                    raise
-                await self.renew_token()
-                answer = await self._ask_to_renew(lease_id)
-        if answer is None:
-            self.rotate()
-            raise RequestTimedOut(f"lease {lease_id:x} was not renewed in time")
-        return rpc.LeaseKeepAliveResponse.FromString(answer).TTL
-
-    async def _ask_to_renew(self, lease_id: int) -> bytes | None:
-        connection = await self.connection()
-        call = connection.start(KEEP_ALIVE_PATH, self.metadata)
         try:
-            call.send(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString(), end=True)
-            return await call.receive()
-        finally:
-            call.cancel()
-
-
-class KeepAlive:
-    """Renew a lease while the body of ``async with`` runs: every third of its TTL, at least every 2 s.
-
-    ``lost`` is set when the server reports the lease gone, or when it may have expired by this host's clock.
-    The clock is also checked at exit, in case the body blocked the event loop. The TTL counts from the moment
-    a renewal was sent, so the loss is detected late only if this clock runs slower than the server's.
-
-    Args:
-        client: Entered and logged in.
-        lease_id: Which lease.
-        alive_until: On the client's monotonic clock; None: not known, it is renewed at once.
-        on_lost: Called when ``lost`` is set, in the same moment.
+            async with db.lock("backup"):
+                await trio.sleep(1)
+        except tercet.LeaseLost:
+            print("another client may hold the lock now")
     """
 
-    def __init__(
-        self,
-        client: LeaseCalls,
-        lease_id: int,
-        *,
-        alive_until: float | None = None,
-        on_lost: Callable[[], object] | None = None,
-    ) -> None:
-        self._client = client
-        self._nurseries = trio.open_nursery()
-        self._nursery: trio.Nursery | None = None
-        self._on_lost = on_lost
-        self._ttl = 0.0  # 0: renew at once
-        self.lease_id = lease_id
-        self.alive_until = client.world.clock.monotonic() + client.request_timeout
-        if alive_until is not None:
-            self._ttl = max(0.0, alive_until - client.world.clock.monotonic())
-            self.alive_until = alive_until
-        self.lost = trio.Event()
 
-    async def __aenter__(self) -> KeepAlive:
-        self._nursery = await self._nurseries.__aenter__()
-        self._nursery.start_soon(self._run)
-        return self
+class Lease:
+    """A lease that is alive; give it to ``put`` for keys that shall go with it.
 
-    async def __aexit__(self, *error: Any) -> bool:
-        assert self._nursery is not None
-        if self._client.world.clock.monotonic() >= self.alive_until:
-            self._lose()
-        self._nursery.cancel_scope.cancel()
-        # The body's own error goes on as it is, not in a group.
-        await self._nurseries.__aexit__(None, None, None)
-        return False
+    Example::
 
-    async def _run(self) -> None:
-        await self._pause()
-        while await self._renew():
-            await self._pause()
-        self._lose()
+        async with db.lease(ttl=5) as lease:
+            await db.put("here", "I am", lease=lease)
+        assert await db.get("here") is None
+    """
 
-    async def _pause(self) -> None:
-        clock = self._client.world.clock
-        left = max(0.0, self.alive_until - clock.monotonic())
-        await clock.sleep(min(self._ttl / 3, RENEWAL_SECONDS_MAX, left))
+    def __init__(self, lease_id: int, ttl: int, clock: Clock, alive: KeepAlive) -> None:
+        self.id = lease_id
+        self.ttl = ttl
+        self._clock = clock
+        self._alive = alive
 
-    def _lose(self) -> None:
-        if self.lost.is_set():
+    def __repr__(self) -> str:
+        return f"<lease {self.id:x}, {self.remaining:.1f} of {self.ttl} s left>"
+
+    @property
+    def remaining(self) -> float:
+        """Seconds that it surely lives from now on if nothing renews it; 0 when it was lost."""
+        if self._alive.lost.is_set():
+            return 0.0
+        return max(0.0, self._alive.alive_until - self._clock.monotonic())
+
+
+@asynccontextmanager
+async def open_lease(client: Client, ttl: int) -> AsyncIterator[Lease]:
+    """Grant a lease and keep it alive while the body runs; see ``Database.lease``."""
+    if not isinstance(ttl, int) or ttl < 1:
+        raise ValueError(f"need a ttl of whole seconds >= 1, got {ttl!r}")
+    clock = client.world.clock
+    await client.wait_for_application()
+    asked_at = clock.monotonic()
+    granted = await client.lease_grant(ttl, repeatable=True)
+    until = trusted_until(asked_at, granted.ttl)
+    body = trio.CancelScope()
+    alive = KeepAlive(client, granted.id, alive_until=until, on_lost=body.cancel)
+    existed = True
+    with body:
+        try:
+            async with alive:
+                yield Lease(granted.id, granted.ttl, clock, alive)
+        finally:
+            if not alive.lost.is_set():
+                existed = await _say_goodbye(client, granted.id)
+    if alive.lost.is_set() or not existed:
+        raise LeaseLost(
+            f"lease {granted.id:x} was lost: it was revoked, or not renewed within its {granted.ttl} s"
+        )
+
+
+@asynccontextmanager
+async def hold_by_lease(
+    client: Client, ttl: int, gain: Callable[[Lease], Awaitable[Gain]], until: float = inf
+) -> AsyncIterator[Gain]:
+    """Hold while the body runs what ``gain`` waits for with a lease.
+
+    Whoever only waits has lost nothing when the lease is lost: it goes on with another one.
+
+    Args:
+        client: Entered.
+        ttl: The lease's, in seconds.
+        gain: Returns once it is held; cancelled when the lease is lost.
+        until: On the client's monotonic clock; no new lease is asked for after that.
+    """
+    clock = client.world.clock
+    lease: Lease | None = None
+    gained = False
+    while True:
+        try:
+            async with open_lease(client, ttl) as lease:
+                found = await gain(lease)
+                gained = True
+                yield found
             return
-        self.lost.set()
-        if self._on_lost is not None:
-            self._on_lost()
+        except (OutcomeUnknown, Unreachable, RpcRejected) as error:
+            refused = isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND  # somebody may revoke it
+            if refused or gained or lease is None or clock.monotonic() >= until:
+                raise
+            await clock.sleep(RETRY_SECONDS)
 
-    async def _renew(self) -> bool:
-        """Ask again and again until there is an answer; False when the lease has ended by then."""
-        clock = self._client.world.clock
-        left = self.alive_until - clock.monotonic()
-        patience = max(0.25, left / 4)
-        ttl: int | None = None
-        with clock.timeout(left):
-            while ttl is None:
-                await self._client.wait_for_application()
-                asked_at = clock.monotonic()
-                try:
-                    ttl = await self._client.lease_keep_alive_once(self.lease_id, timeout=patience)
-                    self.alive_until = trusted_until(asked_at, ttl)
-                except TercetError:
-                    self._client.rotate()
-                    await clock.sleep(RETRY_SECONDS)
-        self._ttl = float(ttl or 0)
-        return self._ttl > 0
+
+async def _say_goodbye(client: Client, lease_id: int) -> bool:
+    """Revoke the lease, so that waiters need not wait for it to expire. Return False if it was gone."""
+    with trio.CancelScope(shield=True), client.world.clock.timeout(GOODBYE_SECONDS):
+        try:
+            await client.lease_revoke(lease_id)
+        except TercetError as error:
+            return error != LEASE_NOT_FOUND
+    return True

@@ -1,343 +1,109 @@
-"""What goes into and comes out of the client's calls: frozen values, and their protobuf forms.
-
-Operations (``Put``, ``Get``, ``Delete``, ``Txn``, ``Compare``) become requests with ``request``; answers are
-read with the functions at the end. Revisions, leases and versions are etcd's int64; keys and values bytes.
-"""
+"""What the cluster answers, in the questioner's own type: ``str`` or ``bytes``."""
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from collections.abc import Iterator, Sequence
+from typing import AnyStr, Generic, overload
 
 import msgspec
 
-from tercet.core.wire.proto import kv_pb2
-from tercet.core.wire.proto import rpc_pb2 as rpc
+from .encoding import Reader
+from .rpc import values
 
-__all__ = [
-    "Compare", "Delete", "DeleteResult", "Event", "Get", "GetResult", "Header", "KeyValue", "Lease",
-    "LeaseState", "Member", "Operation", "Put", "PutResult", "Result", "Status", "Txn", "TxnResult",
-    "WatchBatch", "event_of", "header_of", "key_value_of", "read_delete", "read_get",
-    "read_put", "read_txn",
-]
+__all__ = ["Event", "KeyValue", "Listing", "event_of", "key_value_of"]
 
 
-class Header(msgspec.Struct, frozen=True):
-    """Who answered, at which revision and Raft term."""
+class KeyValue(msgspec.Struct, Generic[AnyStr], frozen=True):
+    """A key as it was at some revision. The names are etcd's.
 
-    cluster_id: int
-    member_id: int
-    revision: int
-    raft_term: int
+    Example::
 
+        await db.put("greeting", "hello")
+        entry = await db.entry("greeting")
+        assert entry.value == "hello" and entry.version == 1
+    """
 
-class KeyValue(msgspec.Struct, frozen=True):
-    key: bytes
-    value: bytes
-    create_revision: int
-    mod_revision: int
-    version: int
-    lease: int  # 0: none
+    key: AnyStr
+    value: AnyStr
+    create_revision: int  # when it came to be
+    mod_revision: int  # when it was last put
+    version: int  # how often it was put since it came to be
+    lease: int  # the lease that it goes with; 0: none
 
 
-class Event(msgspec.Struct, frozen=True):
-    """One change. ``kind`` is "put" or "delete"; of a deletion ``kv`` has only key and mod_revision."""
+class Event(msgspec.Struct, Generic[AnyStr], frozen=True):
+    """One change of one key.
 
-    kind: str
-    kv: KeyValue
-    prev: KeyValue | None  # only when asked for, and there was one
+    Example::
 
+        async for event in db.watch("greeting", since=await db.put("greeting", "hello") - 1):
+            assert event.created and event.value == "hello"
+            break
+    """
 
-class WatchBatch(msgspec.Struct, frozen=True):
-    """What a watch tells at once; ``events`` is empty in a progress notification, which promises that
-    everything up to ``revision`` has been told."""
+    key: AnyStr
+    value: AnyStr | None  # None: it was deleted
+    revision: int  # when
+    created: bool  # the key was not there before
 
-    revision: int
-    events: tuple[Event, ...]
 
-    @property
-    def progress(self) -> bool:
-        return not self.events
+class Listing(Sequence[KeyValue[AnyStr]]):
+    """Keys with their values in order of the keys, as they were at ``revision``.
 
+    ``more``: there were others, beyond the limit that was asked for.
 
-class PutResult(msgspec.Struct, frozen=True):
-    header: Header
-    prev: KeyValue | None
+    Example::
 
+        await db.put("jobs/1", "new")
+        jobs = await db.range(prefix="jobs/")
+        assert jobs.as_dict() == {"jobs/1": "new"}
+        assert [job.key for job in jobs] == ["jobs/1"]
+    """
 
-class GetResult(msgspec.Struct, frozen=True):
-    header: Header
-    kvs: tuple[KeyValue, ...]
-    count: int  # keys in the range, whatever the limit
-    more: bool
+    __slots__ = ("_rows", "more", "revision")
 
+    def __init__(self, rows: tuple[KeyValue[AnyStr], ...], revision: int, more: bool) -> None:
+        self._rows: tuple[KeyValue[AnyStr], ...] = rows
+        self.revision = revision
+        self.more = more
 
-class DeleteResult(msgspec.Struct, frozen=True):
-    header: Header
-    deleted: int
-    prevs: tuple[KeyValue, ...]
+    @overload
+    def __getitem__(self, index: int) -> KeyValue[AnyStr]: ...
 
+    @overload
+    def __getitem__(self, index: slice) -> tuple[KeyValue[AnyStr], ...]: ...
 
-class TxnResult(msgspec.Struct, frozen=True):
-    header: Header
-    succeeded: bool
-    responses: tuple[Result, ...]
+    def __getitem__(self, index: int | slice) -> KeyValue[AnyStr] | tuple[KeyValue[AnyStr], ...]:
+        return self._rows[index]
 
+    def __len__(self) -> int:
+        return len(self._rows)
 
-Result: TypeAlias = PutResult | GetResult | DeleteResult | TxnResult
-
-
-class Lease(msgspec.Struct, frozen=True):
-    """A granted lease; ``ttl`` in seconds."""
-
-    id: int
-    ttl: int
-
-
-class LeaseState(msgspec.Struct, frozen=True):
-    """``ttl``: seconds left, -1 when there is no such lease."""
-
-    id: int
-    ttl: int
-    granted_ttl: int
-    keys: tuple[bytes, ...]
+    def __iter__(self) -> Iterator[KeyValue[AnyStr]]:
+        return iter(self._rows)
 
+    def __repr__(self) -> str:
+        return f"<{self.as_dict()!r} at revision {self.revision}>"
 
-class Member(msgspec.Struct, frozen=True):
-    id: int
-    name: str
-    peer_urls: tuple[str, ...]
-    client_urls: tuple[str, ...]
-    is_learner: bool
+    def as_dict(self) -> dict[AnyStr, AnyStr]:
+        """Values by their keys."""
+        return {row.key: row.value for row in self._rows}
 
 
-class Status(msgspec.Struct, frozen=True):
-    """The answering member's own view."""
-
-    header: Header
-    version: str
-    leader: int
-    raft_index: int
-    raft_term: int
-    raft_applied_index: int
-    errors: tuple[str, ...]
-
-
-_ORDERS: Final = {
-    "": rpc.RangeRequest.NONE,
-    "ascend": rpc.RangeRequest.ASCEND,
-    "descend": rpc.RangeRequest.DESCEND,
-}
-_TARGETS: Final = {
-    "key": rpc.RangeRequest.KEY,
-    "version": rpc.RangeRequest.VERSION,
-    "create": rpc.RangeRequest.CREATE,
-    "mod": rpc.RangeRequest.MOD,
-    "value": rpc.RangeRequest.VALUE,
-}
-
-
-class Put(msgspec.Struct, frozen=True):
-    key: bytes
-    value: bytes = b""
-    lease: int = 0
-    prev_kv: bool = False
-    ignore_value: bool = False
-    ignore_lease: bool = False
-
-    def request(self) -> rpc.PutRequest:
-        return rpc.PutRequest(
-            key=self.key,
-            value=self.value,
-            lease=self.lease,
-            prev_kv=self.prev_kv,
-            ignore_value=self.ignore_value,
-            ignore_lease=self.ignore_lease,
-        )
-
-
-class Get(msgspec.Struct, frozen=True):
-    """``range_end``: b"" one key, b"\\0" from the key on, else exclusive. limit 0: all, revision 0: now."""
-
-    key: bytes
-    range_end: bytes = b""
-    serializable: bool = False
-    revision: int = 0
-    limit: int = 0
-    keys_only: bool = False
-    count_only: bool = False
-    sort_order: str = ""  # ascend or descend
-    sort_target: str = "key"  # key, version, create, mod or value
-    max_create_revision: int = 0  # only keys created up to then; 0: all
-    min_create_revision: int = 0  # ... from then on
-    min_mod_revision: int = 0  # only keys last changed from then on
-    max_mod_revision: int = 0  # ... up to then; 0: all
-
-    def request(self) -> rpc.RangeRequest:
-        return rpc.RangeRequest(
-            key=self.key,
-            range_end=self.range_end,
-            serializable=self.serializable,
-            revision=self.revision,
-            limit=self.limit,
-            keys_only=self.keys_only,
-            count_only=self.count_only,
-            sort_order=_ORDERS[self.sort_order],
-            sort_target=_TARGETS[self.sort_target],
-            max_create_revision=self.max_create_revision,
-            min_create_revision=self.min_create_revision,
-            min_mod_revision=self.min_mod_revision,
-            max_mod_revision=self.max_mod_revision,
-        )
-
-
-class Delete(msgspec.Struct, frozen=True):
-    key: bytes
-    range_end: bytes = b""
-    prev_kv: bool = False
-
-    def request(self) -> rpc.DeleteRangeRequest:
-        return rpc.DeleteRangeRequest(key=self.key, range_end=self.range_end, prev_kv=self.prev_kv)
-
-
-class Compare(msgspec.Struct, frozen=True):
-    """One condition of a transaction; made by the class methods. ``relation``: one of = != > <."""
-
-    field: str
-    key: bytes
-    relation: str
-    wanted: int | bytes
-    range_end: bytes = b""
-
-    @classmethod
-    def value(cls, key: bytes, relation: str, wanted: bytes, range_end: bytes = b"") -> Compare:
-        """False while the key does not exist, whatever the relation."""
-        return cls("value", key, relation, wanted, range_end)
-
-    @classmethod
-    def version(cls, key: bytes, relation: str, wanted: int, range_end: bytes = b"") -> Compare:
-        """Version 0: the key does not exist."""
-        return cls("version", key, relation, wanted, range_end)
-
-    @classmethod
-    def create_revision(cls, key: bytes, relation: str, wanted: int, range_end: bytes = b"") -> Compare:
-        return cls("create_revision", key, relation, wanted, range_end)
-
-    @classmethod
-    def mod_revision(cls, key: bytes, relation: str, wanted: int, range_end: bytes = b"") -> Compare:
-        return cls("mod_revision", key, relation, wanted, range_end)
-
-    @classmethod
-    def lease(cls, key: bytes, relation: str, wanted: int, range_end: bytes = b"") -> Compare:
-        return cls("lease", key, relation, wanted, range_end)
-
-    def request(self) -> rpc.Compare:
-        message = rpc.Compare(
-            result=_RELATIONS[self.relation],
-            target=_COMPARE_TARGETS[self.field],
-            key=self.key,
-            range_end=self.range_end,
-        )
-        setattr(message, self.field, self.wanted)
-        return message
-
-
-_RELATIONS: Final = {
-    "=": rpc.Compare.EQUAL,
-    ">": rpc.Compare.GREATER,
-    "<": rpc.Compare.LESS,
-    "!=": rpc.Compare.NOT_EQUAL,
-}
-_COMPARE_TARGETS: Final = {
-    "version": rpc.Compare.VERSION,
-    "create_revision": rpc.Compare.CREATE,
-    "mod_revision": rpc.Compare.MOD,
-    "value": rpc.Compare.VALUE,
-    "lease": rpc.Compare.LEASE,
-}
-
-
-class Txn(msgspec.Struct, frozen=True):
-    """All compares hold: ``success``, else ``failure``; may be an operation of another transaction."""
-
-    compares: tuple[Compare, ...] = ()
-    success: tuple[Operation, ...] = ()
-    failure: tuple[Operation, ...] = ()
-
-    def request(self) -> rpc.TxnRequest:
-        return rpc.TxnRequest(
-            compare=[compare.request() for compare in self.compares],
-            success=[_operation(operation) for operation in self.success],
-            failure=[_operation(operation) for operation in self.failure],
-        )
-
-
-Operation: TypeAlias = Put | Get | Delete | Txn
-
-
-def _operation(operation: Operation) -> rpc.RequestOp:
-    match operation:
-        case Put():
-            return rpc.RequestOp(request_put=operation.request())
-        case Get():
-            return rpc.RequestOp(request_range=operation.request())
-        case Delete():
-            return rpc.RequestOp(request_delete_range=operation.request())
-        case Txn():
-            return rpc.RequestOp(request_txn=operation.request())
-
-
-def header_of(message: rpc.ResponseHeader) -> Header:
-    return Header(message.cluster_id, message.member_id, message.revision, message.raft_term)
-
-
-def key_value_of(message: kv_pb2.KeyValue) -> KeyValue:
+def key_value_of(stored: values.KeyValue, read: Reader[AnyStr]) -> KeyValue[AnyStr]:
+    """A stored record in the questioner's type."""
     return KeyValue(
-        message.key,
-        message.value,
-        message.create_revision,
-        message.mod_revision,
-        message.version,
-        message.lease,
+        read(stored.key),
+        read(stored.value),
+        stored.create_revision,
+        stored.mod_revision,
+        stored.version,
+        stored.lease,
     )
 
 
-def event_of(message: kv_pb2.Event) -> Event:
-    return Event(
-        "delete" if message.type == kv_pb2.Event.DELETE else "put",
-        key_value_of(message.kv),
-        key_value_of(message.prev_kv) if message.HasField("prev_kv") else None,
-    )
-
-
-def read_put(message: rpc.PutResponse) -> PutResult:
-    return PutResult(
-        header_of(message.header), key_value_of(message.prev_kv) if message.HasField("prev_kv") else None
-    )
-
-
-def read_get(message: rpc.RangeResponse) -> GetResult:
-    kvs = tuple(key_value_of(kv) for kv in message.kvs)
-    return GetResult(header_of(message.header), kvs, message.count, message.more)
-
-
-def read_delete(message: rpc.DeleteRangeResponse) -> DeleteResult:
-    prevs = tuple(key_value_of(kv) for kv in message.prev_kvs)
-    return DeleteResult(header_of(message.header), message.deleted, prevs)
-
-
-def read_txn(message: rpc.TxnResponse) -> TxnResult:
-    return TxnResult(
-        header_of(message.header), message.succeeded, tuple(_response(one) for one in message.responses)
-    )
-
-
-def _response(message: rpc.ResponseOp) -> Result:
-    match message.WhichOneof("response"):
-        case "response_put":
-            return read_put(message.response_put)
-        case "response_range":
-            return read_get(message.response_range)
-        case "response_delete_range":
-            return read_delete(message.response_delete_range)
-        case _:
-            return read_txn(message.response_txn)
+def event_of(stored: values.Event, read: Reader[AnyStr]) -> Event[AnyStr]:
+    """A change in the questioner's type."""
+    kv = stored.kv
+    value = None if stored.kind == "delete" else read(kv.value)
+    return Event(read(kv.key), value, kv.mod_revision, kv.version == 1)

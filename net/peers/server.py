@@ -41,7 +41,7 @@ from tercet.core.wire.peer import (
 from ..world import Connection, World
 from .channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from .pings import Pongs
-from .traffic import Traffic
+from .v2_stats import Traffic
 
 __all__ = ["PeerServer"]
 

@@ -185,9 +185,7 @@ class SnapshotReceiver:
             if frames or not data:
                 return frames
 
-    async def _begin(
-        self, sender: int, connection: Connection, offer: SnapshotOffer
-    ) -> _Partial | None:
+    async def _begin(self, sender: int, connection: Connection, offer: SnapshotOffer) -> _Partial | None:
         """What the offer goes on with, or begins; None when it is refused."""
         request = offer.request
         if request.sender != sender or request.to != self._member_id:

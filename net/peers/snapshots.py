@@ -21,7 +21,7 @@ __all__ = ["SnapshotDriver"]
 
 
 class _Keeper(Protocol):
-    """What is needed of ``net.storage.keeper.Keeper``."""
+    """What is needed of ``net.storage.committer.Keeper``."""
 
     def lend(self, member_id: int) -> tuple[SnapshotMeta, BackendView]: ...
 
@@ -33,7 +33,7 @@ class _Keeper(Protocol):
 
 
 class SnapshotDriver:
-    """The snapshots of one member (``net.loop.ports.Snapshots``).
+    """The snapshots of one member (``net.node.interfaces.Snapshots``).
 
     Args:
         happen: lets an event happen to the member's core.

@@ -38,10 +38,10 @@ from tercet.core.wire.peer import (
 
 from ..dial import Dialer
 from ..world import Connection, World
+from .backoff import Outage
 from .channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
-from .outage import Outage
 from .pings import PING_SECONDS, Pings
-from .traffic import Latency, Traffic
+from .v2_stats import Latency, Traffic
 
 __all__ = ["Peer", "Peers"]
 

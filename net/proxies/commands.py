@@ -13,12 +13,12 @@ import sys
 import click
 import trio
 
+from ..cli.goflags.values import FlagError, parse_duration
+from ..connection_limits import share_out
 from ..dial import Address, Dialer, listen, read_url
-from ..flags.values import FlagError, parse_duration
-from ..places import share_out
-from ..real.descriptors import raise_open_files_limit
+from ..real.fd_limit import raise_open_files_limit
 from ..real.world import real_world
-from ..startup.way_out import explain
+from ..startup.recovery_hints import explain
 from ..tls.settings import ClientTls, TlsError
 from ..world import World
 from .tcp import TcpProxy

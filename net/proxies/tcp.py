@@ -13,8 +13,8 @@ from typing import Final
 
 import trio
 
+from ..connection_limits import CLIENTS_MAX, Places
 from ..dial import Address
-from ..places import CLIENTS_MAX, Places
 from ..world import Connection, Listener, World
 
 __all__ = ["TcpProxy"]

@@ -22,8 +22,8 @@ import lmdb
 from tercet.core.errors import Corruption
 
 from ..world import Change
-from .sealed import SEAL_BYTES, Unsealed, seal, unseal
-from .threads import DiskThreads
+from .row_checksum import SEAL_BYTES, Unsealed, seal, unseal
+from .thread_pool import DiskThreads
 
 __all__ = ["OnDamage", "RealBackend"]
 
@@ -46,11 +46,12 @@ def _translated(path: str) -> Iterator[None]:
     except lmdb.MapFullError as problem:
         raise OSError(errno.ENOSPC, "the map of the database is full", path) from problem
     except (
-        lmdb.CorruptedError, lmdb.InvalidError, lmdb.PageNotFoundError, lmdb.VersionMismatchError
+        lmdb.CorruptedError,
+        lmdb.InvalidError,
+        lmdb.PageNotFoundError,
+        lmdb.VersionMismatchError,
     ) as problem:
-        raise Corruption(
-            f"the database {path} is damaged: {problem}"
-        ) from problem
+        raise Corruption(f"the database {path} is damaged: {problem}") from problem
     except lmdb.Error as problem:
         full = os.strerror(errno.ENOSPC) in str(problem) or _is_full(path)
         raise OSError(errno.ENOSPC if full else errno.EIO, str(problem), path) from problem

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
-from .refused import locked
-from .threads import DiskThreads
+from .bind_errors import locked
+from .thread_pool import DiskThreads
 
 if TYPE_CHECKING:
     from .backend import RealBackend

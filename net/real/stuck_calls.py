@@ -17,7 +17,7 @@ from itertools import takewhile
 from types import FrameType
 from typing import Any, Final
 
-from tercet.core.custom.state import running_call
+from tercet.core.statemachine.state import running_call
 
 from ..world import Probe
 

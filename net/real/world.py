@@ -23,18 +23,27 @@ import trio
 from ..telemetry.log import JsonLog
 from ..telemetry.log_outputs import open_outputs
 from ..world import World
-from .descriptors import open_files_limit
+from .bind_errors import refused
 from .disk import RealDisk, RealFile, RealLock
 from .dns import lookup_services
-from .ear import forget, hear
-from .refused import refused
+from .fd_limit import open_files_limit
+from .poller import forget, hear
 
 if TYPE_CHECKING:
     from ..telemetry.metrics import Metrics
 
 __all__ = [
-    "RealClock", "RealCompute", "RealConnection", "RealDisk", "RealFile", "RealListener", "RealLock",
-    "RealNetwork", "RealProbe", "RealRng", "real_world",
+    "RealClock",
+    "RealCompute",
+    "RealConnection",
+    "RealDisk",
+    "RealFile",
+    "RealListener",
+    "RealLock",
+    "RealNetwork",
+    "RealProbe",
+    "RealRng",
+    "real_world",
 ]
 
 T = TypeVar("T")
@@ -389,7 +398,7 @@ class RealProbe:
         self._log = log
         self.metrics = metrics
         self.step: Callable[[object, object, object], None] | None = None
-        #: Called at named points with their names (``net.fail_points``).
+        #: Called at named points with their names (``net.failpoints``).
         self.point: Callable[[str], None] = _pass_by
         self._count = metrics.count
         self._gauge = metrics.gauge
@@ -444,9 +453,10 @@ def real_world(
     from ..telemetry.metrics import Metrics  # takes a while, and those who only dial need none
 
     clock = RealClock()
-    probe = RealProbe(JsonLog(
-        write_log or open_outputs(()), clock.wall, log_level, console=log_format == "console"
-    ), Metrics())
+    probe = RealProbe(
+        JsonLog(write_log or open_outputs(()), clock.wall, log_level, console=log_format == "console"),
+        Metrics(),
+    )
     return World(
         name=name,
         clock=clock,

@@ -16,9 +16,8 @@ from ..telemetry.metrics import Counts, Sample
 __all__ = ["node_samples"]
 
 
-
 def node_samples(node: Any, config: MemberConfig) -> Iterator[Sample | Counts]:
-    """The present values of a node (``net.node.Node``)."""
+    """The present values of a node (``net.node.node.Node``)."""
     machine = node.machine
     yield Sample("etcd_server_has_leader", float(bool(node.leader_id)))
     yield Sample("etcd_server_is_leader", float(node.is_leader))

@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from ..world import Clock
-from .short_way import Reply, ShortPages, ShortRequest
+from .http.fast_path import Reply, ShortPages, ShortRequest
 
 if TYPE_CHECKING:
-    from ..node import Node
+    from ..node.node import Node
 
 __all__ = ["GatedPages", "StartupGate"]
 

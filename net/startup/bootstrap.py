@@ -37,8 +37,8 @@ from ..config import CLUSTER_TOKEN, MemberConfig, cluster_id, member_id
 from ..dial import Dialer
 from ..tls.context import peer_client_tls
 from ..world import World
-from .members_page import PATIENT_SECONDS, MemberRow, ask_members
-from .same_urls import resolved, same_urls
+from .peer_members import PATIENT_SECONDS, MemberRow, ask_members
+from .url_compare import resolved, same_urls
 
 __all__ = ["AlreadyStarted", "BootstrapRefused", "Start", "keep_token", "plan_start"]
 

@@ -15,18 +15,18 @@ from typing import Final
 import msgspec
 
 from tercet.core import raft
-from tercet.core.alone import stand_alone
 from tercet.core.errors import Corruption
+from tercet.core.force_new_cluster import stand_alone
 from tercet.core.members import first_voters
 from tercet.core.raft.types import Entry, HardState
 
 from ..config import MemberConfig
+from ..storage.committer import Keeper, KeeperLimits
 from ..storage.data_format import mark_directory
-from ..storage.keeper import Keeper, KeeperLimits
-from ..storage.log import Storage
+from ..storage.wal import Storage
 from ..world import World
 from .bootstrap import Start, keep_token
-from .match_log import match_log
+from .reconcile import match_log
 
 __all__ = ["Found", "recover"]
 
@@ -52,8 +52,11 @@ async def recover(world: World, config: MemberConfig, start: Start, resources: E
     """
     member_id = start.identity.member_id
     storage, recovered = await Storage.open(
-        world, config.data_dir, start.identity,
-        folder=config.log_folder, segment_bytes=config.wal_segment_bytes,
+        world,
+        config.data_dir,
+        start.identity,
+        folder=config.log_folder,
+        segment_bytes=config.wal_segment_bytes,
     )
     resources.callback(storage.close)
     mark_directory(world.disk, config.data_dir)

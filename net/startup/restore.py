@@ -1,7 +1,7 @@
 """A data directory out of a snapshot file: how a cluster begins anew from its past, or from another etcd's.
 
 Every first member is restored from the same file with the same flags about the cluster; each gets a
-directory as etcd's own restore makes it (``core.etcd.directory``), which an etcd can start on, and which
+directory as etcd's own restore makes it (``core.etcd.data_dir``), which an etcd can start on, and which
 Tercet takes over when it first starts on it (``net.adopt``). The checks, their order and their words are
 etcd's.
 
@@ -20,7 +20,7 @@ from typing import Final
 import trio
 
 from tercet.core.errors import Rejected
-from tercet.core.etcd.directory import LOG_NAME, log_file, restored_buckets, store_file, store_name
+from tercet.core.etcd.data_dir import LOG_NAME, log_file, restored_buckets, store_file, store_name
 from tercet.core.etcd.restore import Restored
 from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import, has_hash
 from tercet.core.members import MemberView
@@ -28,7 +28,7 @@ from tercet.core.members import MemberView
 from ..config import MemberConfig, cluster_id, member_id
 from ..storage.data_format import mark_directory
 from ..world import Change, DiskFile, World
-from .same_urls import same_urls
+from .url_compare import same_urls
 
 __all__ = ["RestoreOptions", "RestoreRefused", "check_restored", "restore", "write_backend"]
 

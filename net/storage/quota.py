@@ -70,9 +70,7 @@ class Quota:
             alarm = rpc.AlarmRequest(
                 action=rpc.AlarmRequest.ACTIVATE, memberID=member.member_id, alarm=rpc.NOSPACE
             )
-            member.propose(
-                Command.ALARM, alarm.SerializeToString(), lambda _: refused(rpc_errors.NO_SPACE)
-            )
+            member.propose(Command.ALARM, alarm.SerializeToString(), lambda _: refused(rpc_errors.NO_SPACE))
         return True
 
 

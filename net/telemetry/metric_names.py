@@ -137,14 +137,17 @@ DEFINITIONS: Mapping[str, Definition] = {
         f"etcd_{prefix}mvcc_{name}_total": _counter(f"{what} seen by this member.")
         for prefix in ("", "debugging_")
         for name, what in (
-            ("put", "Puts"), ("delete", "Deletions"), ("range", "Ranges"),
+            ("put", "Puts"),
+            ("delete", "Deletions"),
+            ("range", "Ranges"),
             ("txn", "Pieces of work of several operations"),
         )
     },
     **{
         name: _gauge("Bytes that the store's records take, in whole pages.")
         for name in (
-            "etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "etcd_mvcc_db_total_size_in_bytes",
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
             "etcd_debugging_mvcc_db_total_size_in_bytes",
         )
     },

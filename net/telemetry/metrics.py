@@ -27,6 +27,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 Labels: TypeAlias = tuple[tuple[str, str], ...]
 
+
 class Sample(msgspec.Struct, frozen=True):
     """One value that a source gives at a scrape."""
 

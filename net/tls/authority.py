@@ -72,7 +72,11 @@ def self_signed(hosts: Sequence[str], now: float, days: int) -> Pair:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: float, days: int,
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePrivateKey,
+    now: float,
+    days: int,
     usages: Sequence[str],
 ) -> x509.CertificateBuilder:
     begin = datetime.fromtimestamp(int(now), UTC)

@@ -15,9 +15,7 @@ from .settings import TlsError, TlsSettings
 __all__ = ["with_certificate"]
 
 
-def with_certificate(
-    world: World, settings: TlsSettings, folder: str, hosts: Sequence[str]
-) -> TlsSettings:
+def with_certificate(world: World, settings: TlsSettings, folder: str, hosts: Sequence[str]) -> TlsSettings:
     """The settings, with a certificate for ``hosts`` (names or addresses) in ``folder`` if they want one.
 
     Raises ``TlsError`` for a validity of no years at all, and what the disk raises.

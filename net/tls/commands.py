@@ -64,7 +64,8 @@ def _usage(folder: Path, members: list[str], clients: list[str]) -> str:
     if members:
         name = members[0]
         lines += [
-            "", f"Start {name} with https:// in all its URLs and:",
+            "",
+            f"Start {name} with https:// in all its URLs and:",
             f"  --cert-file {folder}/{name}.crt --key-file {folder}/{name}.key",
             f"  --trusted-ca-file {folder}/ca.crt --client-cert-auth",
             f"  --peer-cert-file {folder}/{name}.crt --peer-key-file {folder}/{name}.key",
@@ -73,7 +74,8 @@ def _usage(folder: Path, members: list[str], clients: list[str]) -> str:
     if clients:
         name = clients[0]
         lines += [
-            "", f"Call as {name} with:",
+            "",
+            f"Call as {name} with:",
             f"  --cacert {folder}/ca.crt --cert {folder}/{name}.crt --key {folder}/{name}.key",
         ]
     lines += ["", f"Keep {folder}/ca.key away from the members: who has it can be anybody."]
@@ -91,9 +93,7 @@ def _usage(folder: Path, members: list[str], clients: list[str]) -> str:
               help="How long they last.")  # fmt: skip
 @click.option("--renew", is_flag=True,
               help="Replace what is there; running members take it up by themselves.")  # fmt: skip
-def certs(
-    members: tuple[str, ...], clients: tuple[str, ...], folder: Path, days: int, renew: bool
-) -> None:
+def certs(members: tuple[str, ...], clients: tuple[str, ...], folder: Path, days: int, renew: bool) -> None:
     """Make an authority and certificates for members and clients.
 
     \b

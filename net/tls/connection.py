@@ -18,7 +18,7 @@ from typing import Any, Final
 import trio
 
 from ..world import Connection, Hearing
-from .checks import CertificateRefused
+from .verify import CertificateRefused
 
 __all__ = ["TlsConnection", "client_common_name"]
 

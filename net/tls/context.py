@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from .chain import load_chain
+from .load_pem import load_chain
 from .settings import ClientTls, TlsError, TlsSettings, openssl_ciphers, tls_version
 
 __all__ = ["ClientCredentials", "HasDisk", "ServerCredentials", "peer_client_tls", "read_file"]

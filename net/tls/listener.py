@@ -16,10 +16,10 @@ from typing import Final
 import trio
 
 from ..world import Connection, Listener, World
-from .checks import CertificateRefused, check_allowed, check_remote, check_revoked
 from .connection import TlsConnection
 from .context import ServerCredentials
 from .settings import TlsError
+from .verify import CertificateRefused, check_allowed, check_remote, check_revoked
 
 __all__ = ["TlsListener"]
 

@@ -11,7 +11,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 __all__ = [
-    "CIPHERS", "ClientTls", "TlsError", "TlsSettings", "check_settings", "openssl_ciphers", "tls_version",
+    "CIPHERS",
+    "ClientTls",
+    "TlsError",
+    "TlsSettings",
+    "check_settings",
+    "openssl_ciphers",
+    "tls_version",
 ]
 
 
@@ -141,8 +147,7 @@ def check_settings(settings: TlsSettings) -> None:
         )
     if not settings.empty and not (settings.cert_file and settings.key_file):
         raise TlsError(
-            f"KeyFile and CertFile must both be present[key: {settings.key_file},"
-            f" cert: {settings.cert_file}]"
+            f"KeyFile and CertFile must both be present[key: {settings.key_file}, cert: {settings.cert_file}]"
         )
     if bool(settings.client_cert_file) != bool(settings.client_key_file):
         raise TlsError(

@@ -10,16 +10,16 @@ from pathlib import Path
 
 import click
 
-from tercet.core.naming import no_such
+from tercet.core.suggest import no_such
 from tercet.core.trace import read_trace
-from tercet.reports.exporting import export_page
-from tercet.reports.trace_player import play_of
-from tercet.sim.explorer.random import Outcome
-from tercet.sim.lab.core import WrittenServer
-from tercet.sim.lab.parts import PARTS, Part, look, shortest, traced
+from tercet.reports.player.export import export_page
+from tercet.reports.player.page import play_of
+from tercet.sim.model.lab.adapter import WrittenServer
+from tercet.sim.model.lab.parts import PARTS, Part, look, shortest, traced
+from tercet.sim.model.random.search import Outcome
 
-from .loading import BadProgram, load_server
-from .telling import headline, story
+from .explain import headline, story
+from .loader import BadProgram, load_server
 
 __all__ = ["lab"]
 

@@ -8,15 +8,15 @@ from typing import Final, NoReturn
 
 import click
 
-from tercet.reports.exporting import core_option, export_page
-from tercet.reports.phrases import LANGUAGES
-from tercet.reports.serving import Served, serve
-from tercet.sim.outputs import OutputFile
+from tercet.reports.i18n import LANGUAGES
+from tercet.reports.player.export import core_option, export_page
+from tercet.reports.player.server import Served, serve
+from tercet.sim.output_files import OutputFile
 
-from .help import SpokenGroup, terminal_language
 from .lesson import BadLesson, Lesson, course, in_language, load_lesson
-from .playing import Played, play_lesson, play_view
-from .telling import paragraphs
+from .localized_help import SpokenGroup, terminal_language
+from .runner import Played, play_lesson, play_view
+from .text import paragraphs
 
 __all__ = ["lesson"]
 

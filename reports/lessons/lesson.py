@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 import yaml
 
-from tercet.core.naming import no_such
-from tercet.reports.trace_player import Words
+from tercet.core.suggest import no_such
+from tercet.reports.player.page import Words
 
 __all__ = [
     "BadLesson", "Lesson", "Scene", "course", "in_language", "load_lesson", "parse_lesson",

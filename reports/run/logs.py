@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from html import escape
 from typing import Final
 
-from tercet.jepsen_like.store import Told
+from tercet.jepsen_like.campaign.store import Told
 
 from .chart import Window, shortened
-from .lanes import Steps
+from .timeline import Steps
 
 __all__ = ["log_table"]
 

@@ -1,6 +1,6 @@
 """The report of one run: a page that tells a colleague what went wrong, and takes them to the very step.
 
-One file that loads nothing from anywhere. It holds the trace player (``reports.trace_player``), deflated, and
+One file that loads nothing from anywhere. It holds the trace player (``reports.player.page``), deflated, and
 opens it when somebody clicks on a bar; the plan is in it, too, so that the page alone is enough to do the run
 again.
 """
@@ -23,18 +23,18 @@ import msgspec
 
 from tercet.core import __version__
 from tercet.core.trace import read_trace
-from tercet.jepsen_like.history import History, Operation
-from tercet.jepsen_like.known import known_fault
-from tercet.jepsen_like.meanings import meaning_of
-from tercet.jepsen_like.store import Kept, load_run, write_files
-from tercet.jepsen_like.trust import trust_options
+from tercet.jepsen_like.campaign.explanations import meaning_of
+from tercet.jepsen_like.campaign.known_issues import known_fault
+from tercet.jepsen_like.campaign.store import Kept, load_run, write_files
+from tercet.jepsen_like.campaign.trust import trust_options
+from tercet.jepsen_like.history.format import History, Operation
 from tercet.net.telemetry.latencies import Latencies
 from tercet.net.telemetry.latency_plot import latency_plot
 
-from ..trace_player import play_of, render_page
+from ..player.page import play_of, render_page
 from .chart import Row, Window, draw_chart
-from .lanes import Steps, failure_rows, fault_rows, member_rows, operation_rows, watch_rows
 from .logs import log_table
+from .timeline import Steps, failure_rows, fault_rows, member_rows, operation_rows, watch_rows
 
 __all__ = ["render_report", "write_report"]
 

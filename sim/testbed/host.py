@@ -14,8 +14,8 @@ import trio
 
 from tercet.net.world import World
 
-from ..host import CURRENT_PROCESS, Process
-from ..world import SimWorld
+from ..world.host import CURRENT_PROCESS, Process
+from ..world.world import SimWorld
 
 __tracebackhide__ = True  # pytest shows the test's own code
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from ..sockets import SimSocket
+from ..world.sockets import SimSocket
 
 __all__ = ["PlainSocket", "from_plain_socket", "new_socket"]
 

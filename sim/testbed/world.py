@@ -15,28 +15,28 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from tercet.core.custom.declare import StateMachine
-from tercet.core.custom.definition import definition_of
-from tercet.core.naming import no_such
+from tercet.core.statemachine.declare import StateMachine
+from tercet.core.statemachine.definition import definition_of
+from tercet.core.suggest import no_such
 from tercet.net.exception_groups import only_leaf
 
-from ..breakers import BREAKERS
-from ..chaos import Chaos
+from ..checkers.determinism import CommittedLog, find_chance
 from ..cluster import Cluster, member_names
-from ..engine import seconds_to_ns
-from ..faults import Fault, Schedule
-from ..host import CURRENT_PROCESS, Host
-from ..machines.check import CommittedLog, find_chance
-from ..operator import Operator
-from ..recording import Recording
-from ..seeds import stream
-from ..world import SimWorld
-from .breakage import Breakage
-from .gate import HostGate, Priorities
+from ..engine.engine import seconds_to_ns
+from ..engine.seeds import stream
+from ..faults.catalog import Fault, Schedule
+from ..faults.injectors import BREAKERS
+from ..faults.nemesis import Chaos
+from ..faults.operator import Operator
+from ..trace_recorder import Recording
+from ..world.host import CURRENT_PROCESS, Host
+from ..world.world import SimWorld
+from .fault_handle import Breakage
 from .host import Program, SimulatedHost
-from .log_lines import told_logs
-from .machine import host_dates, stand_ins
-from .places import place_of, waiting
+from .log_capture import told_logs
+from .scheduler_hook import HostGate, Priorities
+from .stdlib_patches import host_dates, stand_ins
+from .task_stacks import place_of, waiting
 
 __tracebackhide__ = True  # pytest shows the test's own code
 

@@ -16,58 +16,89 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from tercet.core import __version__
-    from tercet.core.custom.declare import StateMachine, command, query
     from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
+    from tercet.core.statemachine.declare import StateMachine, command, query
     from tercet.jepsen_like.testing.local_cluster import LocalCluster
     from tercet.jepsen_like.testing.simulate import simulate
-    from tercet.net.client.errors import ClusterRestored, Compacted, Unreachable
-    from tercet.net.database.conflict import Conflict
-    from tercet.net.database.connect import connect
-    from tercet.net.database.database import Database
-    from tercet.net.database.election import Election, Office
-    from tercet.net.database.key import Key, Outcome
-    from tercet.net.database.lease import Lease, LeaseLost
-    from tercet.net.database.line import Held, NotAcquired
-    from tercet.net.database.member import MemberStopped, member
-    from tercet.net.database.queue import Job, Queue
-    from tercet.net.database.registry import Registry
-    from tercet.net.database.transaction import Transaction
-    from tercet.net.database.values import Event, KeyValue, Listing
-    from tercet.net.database.views import Views
-    from tercet.net.database.watch import Changes
+    from tercet.net.client.client import Database
+    from tercet.net.client.conflict import Conflict
+    from tercet.net.client.connect import connect
+    from tercet.net.client.embedded import MemberStopped, member
+    from tercet.net.client.lease import Lease, LeaseLost
+    from tercet.net.client.observe import Views
+    from tercet.net.client.recipes.election import Election, Office
+    from tercet.net.client.recipes.mutex import Held, NotAcquired
+    from tercet.net.client.recipes.queue import Job, Queue
+    from tercet.net.client.recipes.registry import Registry
+    from tercet.net.client.rpc.errors import ClusterRestored, Compacted, Unreachable
+    from tercet.net.client.transaction import Transaction
+    from tercet.net.client.txn_builder import Key, Outcome
+    from tercet.net.client.values import Event, KeyValue, Listing
+    from tercet.net.client.watch import Changes
     from tercet.sim.testbed.host import SimulatedHost
     from tercet.sim.testbed.world import SimulatedWorld
 
 __all__ = [
-    "Changes", "ClusterRestored", "Compacted", "Conflict", "Database", "Election", "Event", "Held", "Job",
-    "Key", "KeyValue", "Lease", "LeaseLost", "Listing", "LocalCluster", "MemberStopped", "NotAcquired",
-    "Office", "Outcome", "OutcomeUnknown", "Queue", "Registry", "Rejected", "SimulatedHost", "SimulatedWorld",
-    "StateMachine", "TercetError", "Transaction", "Unreachable", "Views", "__version__", "command", "connect",
-    "member", "query", "simulate",
+    "Changes",
+    "ClusterRestored",
+    "Compacted",
+    "Conflict",
+    "Database",
+    "Election",
+    "Event",
+    "Held",
+    "Job",
+    "Key",
+    "KeyValue",
+    "Lease",
+    "LeaseLost",
+    "Listing",
+    "LocalCluster",
+    "MemberStopped",
+    "NotAcquired",
+    "Office",
+    "Outcome",
+    "OutcomeUnknown",
+    "Queue",
+    "Registry",
+    "Rejected",
+    "SimulatedHost",
+    "SimulatedWorld",
+    "StateMachine",
+    "TercetError",
+    "Transaction",
+    "Unreachable",
+    "Views",
+    "__version__",
+    "command",
+    "connect",
+    "member",
+    "query",
+    "simulate",
 ]
 
 #: The module of each name, which must be imported above, too, for editors and type checkers.
 _PLACES = {
     "core": ("__version__",),
-    "core.custom.declare": ("StateMachine", "command", "query"),
+    "core.statemachine.declare": ("StateMachine", "command", "query"),
     "core.errors": ("OutcomeUnknown", "Rejected", "TercetError"),
     "jepsen_like.testing.local_cluster": ("LocalCluster",),
     "jepsen_like.testing.simulate": ("simulate",),
-    "net.client.errors": ("ClusterRestored", "Compacted", "Unreachable"),
-    "net.database.connect": ("connect",),
-    "net.database.conflict": ("Conflict",),
-    "net.database.database": ("Database",),
-    "net.database.election": ("Election", "Office"),
-    "net.database.key": ("Key", "Outcome"),
-    "net.database.lease": ("Lease", "LeaseLost"),
-    "net.database.line": ("Held", "NotAcquired"),
-    "net.database.member": ("MemberStopped", "member"),
-    "net.database.queue": ("Job", "Queue"),
-    "net.database.registry": ("Registry",),
-    "net.database.transaction": ("Transaction",),
-    "net.database.values": ("Event", "KeyValue", "Listing"),
-    "net.database.views": ("Views",),
-    "net.database.watch": ("Changes",),
+    "net.client.rpc.errors": ("ClusterRestored", "Compacted", "Unreachable"),
+    "net.client.connect": ("connect",),
+    "net.client.conflict": ("Conflict",),
+    "net.client.client": ("Database",),
+    "net.client.recipes.election": ("Election", "Office"),
+    "net.client.txn_builder": ("Key", "Outcome"),
+    "net.client.lease": ("Lease", "LeaseLost"),
+    "net.client.recipes.mutex": ("Held", "NotAcquired"),
+    "net.client.embedded": ("MemberStopped", "member"),
+    "net.client.recipes.queue": ("Job", "Queue"),
+    "net.client.recipes.registry": ("Registry",),
+    "net.client.transaction": ("Transaction",),
+    "net.client.values": ("Event", "KeyValue", "Listing"),
+    "net.client.observe": ("Views",),
+    "net.client.watch": ("Changes",),
     "sim.testbed.host": ("SimulatedHost",),
     "sim.testbed.world": ("SimulatedWorld",),
 }

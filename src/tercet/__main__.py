@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tercet.reports.live_player import LivePlayer
+    from tercet.reports.player.live import LivePlayer
 
 __all__ = ["COMMANDS", "SIM_COMMANDS", "main"]
 
@@ -23,19 +23,19 @@ INTERRUPTED: Final = 130
 
 #: Command -> the module and the click object that do it. ``sim`` has commands of two modules.
 COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
-    "cluster": ("tercet.net.playground.commands", "cluster"),
-    "campaign": ("tercet.jepsen_like.campaign_commands", "campaign"),
-    "check": ("tercet.jepsen_like.commands", "check"),
-    "trace": ("tercet.reports.commands", "trace"),
+    "cluster": ("tercet.net.cli.cluster.commands", "cluster"),
+    "campaign": ("tercet.jepsen_like.campaign.commands", "campaign"),
+    "check": ("tercet.jepsen_like.check_command", "check"),
+    "trace": ("tercet.reports.trace.commands", "trace"),
     "lesson": ("tercet.reports.lessons.commands", "lesson"),
     "lab": ("tercet.reports.lab.commands", "lab"),
     "bench": ("tercet.jepsen_like.bench.commands", "bench"),
     "fuzz": ("tercet.jepsen_like.fuzz.commands", "fuzz_command"),
     "gateway": ("tercet.net.proxies.commands", "gateway"),
     "grpc-proxy": ("tercet.net.proxies.grpc.command", "grpc_proxy"),
-    "top": ("tercet.net.ctl.top", "top"),
+    "top": ("tercet.net.cli.ctl.top", "top"),
     "certs": ("tercet.net.tls.commands", "certs"),
-    "openapi": ("tercet.net.server.openapi", "openapi"),
+    "openapi": ("tercet.net.server.gateway.openapi", "openapi"),
 }
 SIM_COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "run": ("tercet.jepsen_like.sim_commands", "run"),
@@ -62,7 +62,7 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
         module, name = COMMANDS[command]
         _click(module, name, words[1:], f"tercet {command}")
     if command and not command.startswith("-"):
-        from tercet.core.naming import likely
+        from tercet.core.suggest import likely
 
         near = likely(command, (*COMMANDS, "sim"))
         meant = f" (did you mean {near}?)" if near else ""
@@ -76,7 +76,7 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
 
 
 def _live_player() -> LivePlayer:
-    from tercet.reports.live_player import LivePlayer
+    from tercet.reports.player.live import LivePlayer
 
     return LivePlayer()
 

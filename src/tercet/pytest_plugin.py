@@ -14,7 +14,11 @@ if TYPE_CHECKING:
     from tercet.jepsen_like.testing.local_cluster import LocalCluster, SpareCluster
 
 __all__ = [
-    "keep_asserts", "pytest_addoption", "pytest_itemcollected", "pytest_runtest_setup", "tercet_cluster",
+    "keep_asserts",
+    "pytest_addoption",
+    "pytest_itemcollected",
+    "pytest_runtest_setup",
+    "tercet_cluster",
     "tercet_spare_cluster",
 ]
 

@@ -11,7 +11,7 @@ import trio
 
 from tercet.net.real.world import real_world
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 Body = Callable[[World], Awaitable[None]]
 

@@ -20,7 +20,9 @@ def test_a_commit_changes_rows_in_buckets_and_the_next_opening_finds_them(machin
         assert backend.get("a", b"gone") == b""
         backend.commit_now([("a", b"k", b"2"), ("a", b"gone", None), ("c", b"missing", None)])
         assert [backend.get(*place) for place in (("a", b"k"), ("b", b"k"), ("a", b"gone"))] == [
-            b"2", b"other", None,
+            b"2",
+            b"other",
+            None,
         ]
         borrowed = backend.borrow("a", b"k")
         assert borrowed is not None and bytes(borrowed) == b"2"
@@ -32,7 +34,8 @@ def test_a_commit_changes_rows_in_buckets_and_the_next_opening_finds_them(machin
         view = again.view()
         assert view.buckets() == ("a", "b")
         assert [(name, list(view.scan(name))) for name in view.buckets()] == [
-            ("a", [(b"k", b"2")]), ("b", [(b"k", b"other")]),
+            ("a", [(b"k", b"2")]),
+            ("b", [(b"k", b"other")]),
         ]
         view.close()
         again.close()

@@ -17,14 +17,14 @@ from google.protobuf.message import Message
 from tercet.core.apply_version import INTRODUCED_IN, encode_activation
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, wrap
 from tercet.core.auth.values import Identity
-from tercet.core.custom.declare import StateMachine, command
-from tercet.core.custom.definition import definition_of
-from tercet.core.custom.together import TOGETHER
 from tercet.core.errors import Rejected
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.members import MemberCommand, added_member, bootstrap_entries, conf_change
 from tercet.core.raft.types import Entry, EntryKind, encode_conf_change
-from tercet.core.v2.moments import SECOND
+from tercet.core.statemachine.batch import TOGETHER
+from tercet.core.statemachine.declare import StateMachine, command
+from tercet.core.statemachine.definition import definition_of
+from tercet.core.v2.timestamps import SECOND
 from tercet.core.v2.values import Expiry, Write
 from tercet.core.wire.proto import auth_pb2 as auth
 from tercet.core.wire.proto import internal_pb2 as internal

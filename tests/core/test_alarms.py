@@ -9,7 +9,7 @@ from tercet.core import rpc_errors
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate
 from tercet.core.machine import Alarm, Command, Machine, Outcome, encode_command
 from tercet.core.members import MemberCommand
-from tercet.core.mvcc.steps import finish
+from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tercet.core import raft
-from tercet.core.alone import CannotStandAlone, stand_alone
+from tercet.core.force_new_cluster import CannotStandAlone, stand_alone
 from tercet.core.members import bootstrap_entries, first_voters
 from tercet.core.raft.types import ChangeKind, Entry, EntryKind, HardState, SnapshotMeta, decode_conf_change
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from google.protobuf.message import Message
 
-from tercet.core.durable import META_BUCKET, META_KEY, Meta, decode_meta, encode_meta, load_machine
+from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta, encode_meta, load_machine
 from tercet.core.errors import Corruption
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.mvcc.chunks import GONE_BUCKET, Place, decode_gone, encode_gone, place_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.core.naming import likely, no_such
+from tercet.core.suggest import likely, no_such
 
 
 @pytest.mark.parametrize(("name", "meant"), [

@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from tercet.core.raft import RULES
-from tercet.sim.transcript import run_file
+from tercet.sim.model.transcript import run_file
 
 _HERE = Path(__file__).parent
 _FILES = sorted((_HERE / "transcripts").glob("raft_*.txt"))

@@ -14,13 +14,13 @@ from google.protobuf.message import Message
 from tercet.core import rpc_errors
 from tercet.core.apply_version import STATE_HASH, SUPPORTED, encode_activation
 from tercet.core.auth.commands import AUTH_COMMANDS
-from tercet.core.custom.declare import StateMachine, command
-from tercet.core.custom.definition import definition_of
 from tercet.core.machine import Command, Machine, Outcome, encode_command
 from tercet.core.members import bootstrap_entries
-from tercet.core.mvcc.steps import PAGE_BYTES, PAGE_KEYS, Steps, finish
+from tercet.core.mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, finish
 from tercet.core.raft.types import Entry
 from tercet.core.state_hash import CAPTURES_MAX, Capture, ComponentHash, hash_capture
+from tercet.core.statemachine.declare import StateMachine, command
+from tercet.core.statemachine.definition import definition_of
 from tercet.core.v2.values import Expiry, Node, Write
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import machines_pb2 as machines

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tercet.jepsen_like.ports import HOST, hold_port
+from tercet.jepsen_like.real.port_reservation import HOST, hold_port
 
 #: In seconds: how long anything may take before a test gives it up. How quick the machine is decides no test.
 PATIENCE = 90.0

@@ -9,7 +9,8 @@ from celery.contrib.testing.worker import start_worker
 host, port = sys.argv[1], int(sys.argv[2])
 app = celery.Celery("sums", broker=f"etcd://{host}:{port}/")
 app.conf.update(
-    broker_connection_retry_on_startup=False, task_ignore_result=True,
+    broker_connection_retry_on_startup=False,
+    task_ignore_result=True,
     broker_transport_options={"polling_interval": 0.1},
 )
 results = {}

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from tercet.core.durable import load_machine
+from tercet.core.backend_schema import load_machine
 from tercet.core.etcd.wal import read_log
 from tercet.core.wal import Identity
-from tercet.net.startup.adopt import adopt_etcd_directory
-from tercet.net.storage.log import Storage
+from tercet.net.startup.migrate import adopt_etcd_directory
+from tercet.net.storage.wal import Storage
 from tercet.net.world import World
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 from .processes import PATIENCE, Cluster, environment, wait_until
 
@@ -249,7 +249,7 @@ def test_a_backup_of_either_program_starts_as_a_cluster_of_its_own(
         old_cluster = old.members[0].status()["header"]["cluster_id"]
         old.members[0].stop()
     folders = ["--data-dir", str(old.members[0].data_dir), "--backup-dir", str(new.members[0].data_dir)]
-    ctl = [backup] if backup == "etcdctl" else [sys.executable, "-m", "tercet.net.ctl"]
+    ctl = [backup] if backup == "etcdctl" else [sys.executable, "-m", "tercet.net.cli.ctl"]
     done = subprocess.run(
         [*ctl, "backup", "--with-v3", *folders],
         capture_output=True, text=True, timeout=PATIENCE, env=environment() | {"ETCDCTL_API": "2"},

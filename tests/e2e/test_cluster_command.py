@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tercet.net.playground import launcher as launching
-from tercet.net.playground.layout import Plan, lay_out
+from tercet.net.cli.cluster import launcher as launching
+from tercet.net.cli.cluster.layout import Plan, lay_out
 
 from .processes import PATIENCE, PATIENT, environment, free_ports, keep_port, wait_until
 

@@ -12,9 +12,7 @@ from .processes import PATIENCE, Cluster, Member, wait_until
 
 def ask(member: Member, body: str) -> str:
     """What the gateway answers, errors included."""
-    request = urllib.request.Request(
-        f"http://{member.endpoint}/v3/maintenance/downgrade", data=body.encode()
-    )
+    request = urllib.request.Request(f"http://{member.endpoint}/v3/maintenance/downgrade", data=body.encode())
     try:
         with urllib.request.urlopen(request, timeout=PATIENCE) as response:
             return str(response.read().decode())

@@ -15,18 +15,18 @@ import pytest
 import trio
 
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2_frames import PREFACE, settings_frame
+from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.peer import MAGIC, Pong, Welcome, encode
 from tercet.core.wire.services import METHODS
-from tercet.jepsen_like.fuzz.every import PLAIN, Guise, every, every_json
+from tercet.jepsen_like.fuzz.canaries import FLAGS, Vault
 from tercet.jepsen_like.fuzz.messages import PREFIX, ask, change
 from tercet.jepsen_like.fuzz.peer import PeerTarget
 from tercet.jepsen_like.fuzz.run import Endpoint, Tally, legible
 from tercet.jepsen_like.fuzz.run import fuzz as fuzz_members
+from tercet.jepsen_like.fuzz.seed_corpus import PLAIN, Guise, every, every_json
 from tercet.jepsen_like.fuzz.streams import stream_of
-from tercet.jepsen_like.fuzz.vault import FLAGS, Vault
-from tercet.net.client import Client
-from tercet.net.server.gateway import ROUTES
+from tercet.net.client.rpc import Client
+from tercet.net.server.gateway.gateway import ROUTES
 
 from .processes import HOST, Cluster, Member, environment
 

@@ -27,7 +27,15 @@ def machine(tmp_path: Path) -> str:
 
 
 def ctl(member: Member, *words: str) -> str:
-    command = [sys.executable, "-m", "tercet.net.ctl", *PATIENT_FLAGS, "--endpoints", member.endpoint, *words]
+    command = [
+        sys.executable,
+        "-m",
+        "tercet.net.cli.ctl",
+        *PATIENT_FLAGS,
+        "--endpoints",
+        member.endpoint,
+        *words,
+    ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, env=environment())
     return done.stdout + done.stderr
 

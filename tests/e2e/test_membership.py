@@ -13,7 +13,7 @@ import trio
 from tercet.core.rpc_errors import RpcError
 from tercet.jepsen_like.real import Report, catch_up, grow, move_leaders, replace
 from tercet.jepsen_like.real.commands import told
-from tercet.net.client import Client, open_client
+from tercet.net.client.rpc import Client, open_client
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 

@@ -21,7 +21,7 @@ import pytest
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client.client import open_client
+from tercet.net.client.rpc.client import open_client
 from tercet.net.real.world import real_world
 
 from .processes import HOST, Cluster, free_ports, wait_until

@@ -48,7 +48,7 @@ def write_history(cluster: Cluster) -> None:
     for number in range(4):
         ctl("put", f"key/{number}", "again " * (number * 700))
     ctl("del", "key/7")
-    ctl("txn", stdin='\n\nput txn/a 1\nput txn/b 2\ndel key/6\n\n\n\n')
+    ctl("txn", stdin="\n\nput txn/a 1\nput txn/b 2\ndel key/6\n\n\n\n")
     ctl("compaction", "12")
     lease = ctl("lease", "grant", "5000").split()[1]
     ctl("put", "leased", "x", f"--lease={lease}")
@@ -263,7 +263,7 @@ def test_what_cannot_be_restored_is_refused_with_etcds_words(tmp_path: Path) -> 
             restore_here(tmp_path / name, target)
         assert str(caught.value).startswith(words)
         assert not target.members[0].data_dir.exists()
-    with pytest.raises(RestoreRefused, match="couldn't find local name \"nX\" in the initial cluster"):
+    with pytest.raises(RestoreRefused, match='couldn\'t find local name "nX" in the initial cluster'):
         restore_here(tmp_path / "good.db", target, name="nX")
     with pytest.raises(RestoreRefused, match="missing from --initial-cluster=n1="):
         restore_here(tmp_path / "good.db", target, initial_advertise_peer_urls=("http://127.0.0.1:1",))

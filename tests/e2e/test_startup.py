@@ -115,6 +115,6 @@ def test_a_restore_that_was_killed_never_passes_for_the_whole_state(
 
 def tercetctl(*words: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        [sys.executable, "-m", "tercet.net.ctl", *words],
+        [sys.executable, "-m", "tercet.net.cli.ctl", *words],
         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment() | PATIENT,
     )  # fmt: skip

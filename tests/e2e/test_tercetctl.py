@@ -16,8 +16,8 @@ import pytest
 
 from .processes import PATIENCE, PATIENT, Cluster, environment, free_ports, wait_until
 
-CTL = [sys.executable, "-m", "tercet.net.ctl"]
-UTL = [sys.executable, "-c", "from tercet.net.ctl.main import etcdutl; etcdutl()"]
+CTL = [sys.executable, "-m", "tercet.net.cli.ctl"]
+UTL = [sys.executable, "-c", "from tercet.net.cli.ctl.main import etcdutl; etcdutl()"]
 
 
 @pytest.fixture(scope="module")
@@ -175,9 +175,7 @@ def test_a_lease_is_kept_alive_until_it_is_revoked(cluster: Cluster) -> None:
 
 def test_nobody_at_the_endpoint_is_told_after_the_timeout(cluster: Cluster) -> None:
     (port,) = free_ports(1)
-    done = run(
-        cluster, "get", "k", ETCDCTL_COMMAND_TIMEOUT="300ms", ETCDCTL_ENDPOINTS=f"127.0.0.1:{port}"
-    )
+    done = run(cluster, "get", "k", ETCDCTL_COMMAND_TIMEOUT="300ms", ETCDCTL_ENDPOINTS=f"127.0.0.1:{port}")
     why, error = done.stderr.splitlines()
     assert (done.returncode, error) == (1, "Error: context deadline exceeded")
     assert f"127.0.0.1:{port}: connection refused" in json.loads(why)["error"]
@@ -217,9 +215,7 @@ def test_a_mirror_copies_what_is_there_and_what_comes(cluster: Cluster, tmp_path
     with Cluster(tmp_path / "other", token="mirror") as other:
         said(cluster, "put", "ctl/m/1", "old")
         destination = other.members[0].endpoint
-        mirror = started(
-            cluster, "make-mirror", "--prefix", "ctl/m/", "--dest-prefix", "copy/", destination
-        )
+        mirror = started(cluster, "make-mirror", "--prefix", "ctl/m/", "--dest-prefix", "copy/", destination)
         read = ("get", "copy/", "--prefix")
         wait_until("the old key is there", lambda: said(other, *read) == "copy/1\nold\n")
         said(cluster, "put", "ctl/m/2", "new")

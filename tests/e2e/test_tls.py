@@ -158,9 +158,10 @@ def test_browsers_get_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
         for offered, chosen in ((["h2"], "h2"), (["h2", "http/1.1"], "http/1.1"), (["x"], None)):
             ours = context(authority)
             ours.set_alpn_protocols(offered)
-            with socket.create_connection((HOST, cluster.members[0].client_port)) as sock, ours.wrap_socket(
-                sock, server_hostname=HOST
-            ) as tls:
+            with (
+                socket.create_connection((HOST, cluster.members[0].client_port)) as sock,
+                ours.wrap_socket(sock, server_hostname=HOST) as tls,
+            ):
                 assert tls.selected_alpn_protocol() == chosen
         url = f"https://{HOST}:{metrics}/metrics"
         with urllib.request.urlopen(url, context=context(authority), timeout=PATIENCE) as page:

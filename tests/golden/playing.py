@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from tercet.jepsen_like.ports import hold_port
+from tercet.jepsen_like.real.port_reservation import hold_port
 from tercet.net.config import member_id
 
 from ..e2e.processes import environment

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.needs("etcd")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Every group recorded with tercetctl."""
     folder = tmp_path_factory.mktemp("tercetctl")
-    play(folder, GROUPS, "--etcdctl", f"{shlex.quote(sys.executable)} -m tercet.net.ctl")
+    play(folder, GROUPS, "--etcdctl", f"{shlex.quote(sys.executable)} -m tercet.net.cli.ctl")
     return folder
 
 

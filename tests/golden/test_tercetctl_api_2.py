@@ -19,7 +19,7 @@ pytestmark = pytest.mark.needs("etcd")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Every group recorded with tercetctl."""
     folder = tmp_path_factory.mktemp("tercetctl2")
-    play(folder, GROUPS, "--etcdctl", f"{shlex.quote(sys.executable)} -m tercet.net.ctl")
+    play(folder, GROUPS, "--etcdctl", f"{shlex.quote(sys.executable)} -m tercet.net.cli.ctl")
     return folder
 
 

@@ -17,22 +17,22 @@ from click.testing import CliRunner
 
 import tercet
 from tercet.core.rpc_errors import RpcRejected, Status
-from tercet.jepsen_like.campaign_commands import campaign
-from tercet.jepsen_like.experiment import Plan, carry_out
-from tercet.jepsen_like.real import against
-from tercet.jepsen_like.real.against import Kept, require_possible, run_against
+from tercet.jepsen_like.campaign.commands import campaign
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.store import load_outcomes, load_run
+from tercet.jepsen_like.real import runner
 from tercet.jepsen_like.real.flags import draw_flags, flags_of_fields
 from tercet.jepsen_like.real.processes import NeverStarted
+from tercet.jepsen_like.real.runner import Kept, require_possible, run_against
 from tercet.jepsen_like.real.shrink import shrink_for_real
 from tercet.jepsen_like.real.world import Members
-from tercet.jepsen_like.store import load_outcomes, load_run
 from tercet.jepsen_like.testing.local_cluster import LocalCluster
-from tercet.jepsen_like.workloads.guests.roster import GUESTS
-from tercet.net.client import Client
-from tercet.net.flags.command_line import parse
+from tercet.jepsen_like.workloads.features.registry import GUESTS
+from tercet.net.cli.server.command_line import parse
+from tercet.net.client.rpc import Client
 from tercet.reports.run.report import write_report
-from tercet.sim.faults import LEADER, Fault
-from tercet.sim.operator import CONFIGURATIONS
+from tercet.sim.faults.catalog import LEADER, Fault
+from tercet.sim.faults.operator import CONFIGURATIONS
 
 SCHEDULE = (
     Fault(600, "isolate-leader", 1500, (LEADER,)),  # first: later there may be none at the moment
@@ -124,7 +124,7 @@ def test_members_without_a_flag_get_no_guests_that_need_it(
         invited.update(plan.guests or ())
         return Kept(calm, record, {})
 
-    monkeypatch.setattr(against, "carry_out_for_real", see)
+    monkeypatch.setattr(runner, "carry_out_for_real", see)
     assert list(run_against([Plan(seed=seed, against=str(program)) for seed in range(200)], tmp_path))
     assert "leases" in invited and "past" not in invited
     with pytest.raises(ValueError, match="--guests past need members with --auto-compaction-retention"):
@@ -248,7 +248,7 @@ def test_what_a_campaign_has_found_is_told_though_a_later_run_does_not_start(
             raise NeverStarted("n1 does not serve")
         return found
 
-    monkeypatch.setattr(against, "carry_out_for_real", carry_out_once)
+    monkeypatch.setattr(runner, "carry_out_for_real", carry_out_once)
     options = ["--against", "true", "--seeds", "1..3", "--folder", str(tmp_path)]
     shown = CliRunner().invoke(campaign, ["run", *options])
     assert shown.exit_code == 2, shown.output

@@ -10,18 +10,18 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 from tercet.core.rpc_errors import NO_SPACE
 from tercet.core.trace import read_trace
-from tercet.jepsen_like.campaign import Summary, run_campaign
-from tercet.jepsen_like.campaign_commands import campaign
+from tercet.jepsen_like.campaign.commands import campaign
+from tercet.jepsen_like.campaign.plan import Outcome, Plan, carry_out, written_out
+from tercet.jepsen_like.campaign.runner import Summary, run_campaign
+from tercet.jepsen_like.campaign.store import load_outcomes, load_plan
+from tercet.jepsen_like.checkers.errors import KEY_REFUSALS
 from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import MODELS
-from tercet.jepsen_like.checkers.refusals import KEY_REFUSALS
-from tercet.jepsen_like.experiment import Outcome, Plan, carry_out, written_out
-from tercet.jepsen_like.history import Answer
-from tercet.jepsen_like.readers import read_history
-from tercet.jepsen_like.store import load_outcomes, load_plan
+from tercet.jepsen_like.history.format import Answer
+from tercet.jepsen_like.history.readers import read_history
 from tercet.jepsen_like.strategies import schedules
-from tercet.jepsen_like.workloads.mix import PROFILES
-from tercet.sim.faults import LEADER, Fault, Schedule
+from tercet.jepsen_like.workloads.kv import PROFILES
+from tercet.sim.faults.catalog import LEADER, Fault, Schedule
 
 #: A planted bug that soon shows in a watch; runs that end without a working cluster take 20 times as long.
 PLANTED = "B27"

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tercet.jepsen_like.campaign import Summary
-from tercet.jepsen_like.campaign_show import cause_lines, reach_lines
-from tercet.jepsen_like.causes import causes_of, shape_of
+from tercet.jepsen_like.campaign.dedupe import causes_of, shape_of
+from tercet.jepsen_like.campaign.known_issues import known_fault
+from tercet.jepsen_like.campaign.plan import Outcome, Plan
+from tercet.jepsen_like.campaign.progress import cause_lines, reach_lines
+from tercet.jepsen_like.campaign.runner import Summary
 from tercet.jepsen_like.checkers.verdict import Status
-from tercet.jepsen_like.experiment import Outcome, Plan
-from tercet.jepsen_like.known import known_fault
-from tercet.sim.faults import Fault
+from tercet.sim.faults.catalog import Fault
 
 
 def failed(seed: int, checker: str, reason: str, faults: int, verdict: Status = "invalid") -> Outcome:

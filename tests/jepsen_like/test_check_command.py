@@ -12,9 +12,9 @@ from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tercet.jepsen_like import commands
-from tercet.jepsen_like.history import encode
-from tercet.jepsen_like.synthetic import etcd_history
+from tercet.jepsen_like import check_command
+from tercet.jepsen_like.history.format import encode
+from tercet.jepsen_like.history.synthetic import etcd_history
 
 Check: TypeAlias = Callable[..., tuple[str, str]]
 
@@ -61,7 +61,9 @@ def check(tmp_path_factory: pytest.TempPathFactory) -> Check:
 
     def run(content: str | bytes, *options: str) -> tuple[str, str]:
         file.write_bytes(content.encode() if isinstance(content, str) else content)
-        result = CliRunner().invoke(commands.check, ["--json", *options, str(file)], catch_exceptions=False)
+        result = CliRunner().invoke(
+            check_command.check, ["--json", *options, str(file)], catch_exceptions=False
+        )
         verdict = json.loads(result.stdout)["verdict"]
         assert result.exit_code == ["valid", "invalid", "unknown"].index(verdict["verdict"])
         return verdict["verdict"], verdict.get("reason", "")
@@ -245,7 +247,7 @@ def test_truncation_never_makes_a_valid_history_invalid(
 
 
 def exit_code(*paths: Path) -> int:
-    return CliRunner().invoke(commands.check, list(map(str, paths))).exit_code
+    return CliRunner().invoke(check_command.check, list(map(str, paths))).exit_code
 
 
 def test_directory_is_valid_only_if_every_file_was_checked(tmp_path: Path) -> None:
@@ -274,5 +276,5 @@ def test_directory_that_cannot_be_listed_is_unknown(tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize("part", ["check_history", "_print"])
 def test_crash_exits_with_2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str) -> None:
     (tmp_path / "good.edn").write_text(written(done("write", 1)))
-    monkeypatch.setattr(commands, part, lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(check_command, part, lambda *_, **__: 1 / 0)
     assert exit_code(tmp_path) == 2

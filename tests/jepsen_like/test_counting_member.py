@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tercet.jepsen_like.bench.machines import _PROGRAMS, _from_inside
+from tercet.jepsen_like.bench.state_machines import _PROGRAMS, _from_inside
 
 
 def test_three_members_of_which_one_calls_itself(tmp_path: Path) -> None:

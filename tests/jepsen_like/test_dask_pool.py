@@ -17,11 +17,11 @@ import pytest
 from click.testing import CliRunner
 
 import tercet
-from tercet.jepsen_like.campaign import run_campaign
-from tercet.jepsen_like.campaign_commands import campaign
-from tercet.jepsen_like.dask_pool import DaskPool
-from tercet.jepsen_like.experiment import Plan, carry_out
-from tercet.jepsen_like.store import load_run
+from tercet.jepsen_like.campaign.commands import campaign
+from tercet.jepsen_like.campaign.dask_pool import DaskPool
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.runner import run_campaign
+from tercet.jepsen_like.campaign.store import load_run
 from tercet.reports.run.report import write_report
 
 PLANS = [Plan(seed=seed, seconds=1.0, clients=2, profile="register") for seed in range(8)]
@@ -105,7 +105,7 @@ def test_who_has_other_code_is_left_out_and_failures_come_home(
     (tmp_path / "none" / "tercet").mkdir(parents=True)
     (tmp_path / "none" / "tercet" / "__init__.py").write_text("raise ImportError('not installed')")
     shutil.copytree(Path(tercet.__file__).parent, tmp_path / "other" / "tercet")
-    with (tmp_path / "other" / "tercet" / "core" / "alone.py").open("a") as file:
+    with (tmp_path / "other" / "tercet" / "core" / "force_new_cluster.py").open("a") as file:
         file.write("# not what the others have\n")
     for path in (None, tmp_path / "none", tmp_path / "other"):
         add_worker(start, scheduler, path)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tercet.jepsen_like.checkers.etcd import check_etcd
 from tercet.jepsen_like.checkers.verdict import Limits
-from tercet.jepsen_like.history import (
+from tercet.jepsen_like.history.format import (  # fmt: skip
     Answer,
     Comparison,
     Header,
@@ -22,8 +22,8 @@ from tercet.jepsen_like.history import (
     Watch,
     WatchBatch,
     WatchEvent,
-)  # fmt: skip
-from tercet.jepsen_like.synthetic import LIES, etcd_history
+)
+from tercet.jepsen_like.history.synthetic import LIES, etcd_history
 
 
 class Twin:

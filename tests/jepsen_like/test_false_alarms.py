@@ -4,8 +4,8 @@ from typing import Final
 
 import pytest
 
-from tercet.jepsen_like.experiment import Plan, carry_out
-from tercet.sim.faults import Fault
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.sim.faults.catalog import Fault
 
 PLANS: Final = {
     "a start's syncs were begun on a slow disk, and ended long after healing": Plan(

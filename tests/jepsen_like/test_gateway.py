@@ -3,10 +3,10 @@
 import pytest
 
 from tercet.core.rpc_errors import RpcError, Status
-from tercet.jepsen_like.workloads.gateway import GatewayClient
-from tercet.net.client import ClusterRestored
+from tercet.jepsen_like.workloads.clients.gateway import GatewayClient
+from tercet.net.client.rpc import ClusterRestored
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 from ..net.test_membership import in_cluster
 

@@ -7,37 +7,38 @@ from typing import Any
 import msgspec
 import pytest
 
-from tercet.core.auth.ranges import Coverage
-from tercet.core.custom.machines import Machines
-from tercet.core.custom.table import Table
+from tercet.core.auth.interval_set import Coverage
 from tercet.core.lease.deadlines import Deadlines
 from tercet.core.lease.lessor import Lessor
 from tercet.core.members import Members
 from tercet.core.mvcc import compare, watch_index
-from tercet.core.mvcc.steps import Steps
+from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.store import Store
-from tercet.core.v2 import access, tree
-from tercet.jepsen_like.checking import check_history
-from tercet.jepsen_like.experiment import Outcome, Plan, Record, carry_out
+from tercet.core.statemachine.registry import Machines
+from tercet.core.statemachine.table import Table
+from tercet.core.v2 import auth, tree
+from tercet.jepsen_like.campaign.plan import Outcome, Plan, Record, carry_out
+from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.locks import keys_only_without_lease
-from tercet.jepsen_like.workloads.guests import leases, ttls
-from tercet.jepsen_like.workloads.guests import tree as guests_tree
-from tercet.jepsen_like.workloads.guests.roster import GUESTS, faults_for
-from tercet.net.client import Client, Compare, watch
-from tercet.net.client.values import GetResult
-from tercet.net.database import lease
-from tercet.net.database.key import Key
-from tercet.net.database.line import Held, Line
-from tercet.net.database.transaction import Transaction
-from tercet.net.loop.reads import Done, Reads
-from tercet.net.server.services.contest import Contest
+from tercet.jepsen_like.workloads.features import leases
+from tercet.jepsen_like.workloads.features.registry import GUESTS, faults_for
+from tercet.jepsen_like.workloads.features.v2 import keys as guests_tree
+from tercet.jepsen_like.workloads.features.v2 import ttl
+from tercet.net.background.compactor import Compactor
+from tercet.net.background.lease_expiry import LeaseKeeper
+from tercet.net.background.v2_expiry import V2Expiry
+from tercet.net.client import lease
+from tercet.net.client.recipes.mutex import Held, Line
+from tercet.net.client.rpc import Client, Compare, watch
+from tercet.net.client.rpc.values import GetResult
+from tercet.net.client.transaction import Transaction
+from tercet.net.client.txn_builder import Key
+from tercet.net.node.read_index import Done, Reads
+from tercet.net.server.services.concurrency import Contest
 from tercet.net.server.services.lease import LeaseService
 from tercet.net.server.startup_gate import StartupGate
-from tercet.net.upkeep.compactor import Compactor
-from tercet.net.upkeep.leases import LeaseKeeper
-from tercet.net.upkeep.v2_expiry import V2Expiry
-from tercet.sim.faults import Fault
+from tercet.sim.faults.catalog import Fault
 
 #: Faults that a workload leaves to the seed, and without which it has nothing to find.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
@@ -175,7 +176,7 @@ def test_who_waits_at_the_only_member_is_told() -> None:
 
 
 def test_keys_may_all_be_there_for_good_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ttls, "_TTLS", (0,))
+    monkeypatch.setattr(ttl, "_TTLS", (0,))
     outcome, _ = visit("ttls", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
 
@@ -287,7 +288,7 @@ def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
 def test_roles_of_api_2_allow_what_they_say(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guests_tree, "_USERS", 1.0)
     assert visit("api-2")[0].verdict == "valid"
-    monkeypatch.setattr(access, "_covers", lambda pattern, key, **_: key.startswith(pattern.rstrip("*")))
+    monkeypatch.setattr(auth, "_covers", lambda pattern, key, **_: key.startswith(pattern.rstrip("*")))
     outcome, _ = visit("api-2")
     assert outcome.checker == "api-2"
     assert "whether somebody may" in outcome.reason

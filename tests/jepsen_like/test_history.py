@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from tercet.jepsen_like.history import (
+from tercet.jepsen_like.history.format import (
     History,
     Kv,
     Operation,
@@ -13,8 +13,8 @@ from tercet.jepsen_like.history import (
     decode_lines,
     encode,
 )
-from tercet.jepsen_like.readers import detect, read_history
-from tercet.jepsen_like.synthetic import etcd_history
+from tercet.jepsen_like.history.readers import detect, read_history
+from tercet.jepsen_like.history.synthetic import etcd_history
 
 
 def test_a_history_survives_the_way_to_disk_and_back() -> None:

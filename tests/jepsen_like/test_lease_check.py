@@ -2,9 +2,18 @@
 
 import msgspec
 
+from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.lease import check_leases
-from tercet.jepsen_like.checking import check_history
-from tercet.jepsen_like.history import Answer, Header, History, Kv, Operation, Watch, WatchBatch, WatchEvent
+from tercet.jepsen_like.history.format import (
+    Answer,
+    Header,
+    History,
+    Kv,
+    Operation,
+    Watch,
+    WatchBatch,
+    WatchEvent,
+)
 
 SECOND = 1_000_000_000
 LEASE = 77

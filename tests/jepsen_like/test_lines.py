@@ -7,9 +7,9 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from tercet.core.mvcc import pages
-from tercet.jepsen_like.campaign_commands import campaign
-from tercet.jepsen_like.lines import find_unvisited
+from tercet.core.mvcc import pagination
+from tercet.jepsen_like.campaign.commands import campaign
+from tercet.jepsen_like.campaign.line_coverage import find_unvisited
 
 
 def test_a_campaign_names_what_never_ran(tmp_path: Path) -> None:
@@ -19,16 +19,16 @@ def test_a_campaign_names_what_never_ran(tmp_path: Path) -> None:
     assert "no run has entered" in invoked.output
     told = (tmp_path / "lines.txt").read_text()
     parts = dict(part.split("\n", 1) for part in told.split("\n\n"))
-    assert "Keeper.install" in parts["net/storage/keeper.py"]
-    assert "Keeper._commit:" not in parts["net/storage/keeper.py"], "it ran"
-    assert "never executed: " in parts["net/storage/keeper.py"]
+    assert "Keeper.install" in parts["net/storage/committer.py"]
+    assert "Keeper._commit:" not in parts["net/storage/committer.py"], "it ran"
+    assert "never executed: " in parts["net/storage/committer.py"]
     outcomes = [json.loads(line) for line in (tmp_path / "campaign.jsonl").read_text().splitlines()]
     assert len(outcomes[1]["lines"]) < len(outcomes[0]["lines"]), "each line is told once"
 
 
 def test_without_any_run_every_function_is_named() -> None:
     rows = {row.path: row for row in find_unvisited({})}
-    assert f"{pages.__name__.partition('.')[2].replace('.', '/')}.py" in rows
+    assert f"{pagination.__name__.partition('.')[2].replace('.', '/')}.py" in rows
     assert not any(row.lines for row in rows.values())
     assert "net/real/disk.py" not in rows, "no simulated member uses it"
     assert not any("Backend.get:" in function for function in rows["net/world.py"].functions), "a protocol"

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tercet.jepsen_like.ports import HOST, held_ports, hold_port
+from tercet.jepsen_like.real.port_reservation import HOST, held_ports, hold_port
 
 
 def test_a_held_port_is_nobody_elses_but_a_servers_and_free_afterwards() -> None:

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from tercet.jepsen_like.check_command import check
+from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import MODELS
-from tercet.jepsen_like.checking import check_history
-from tercet.jepsen_like.commands import check
-from tercet.jepsen_like.readers import read_history
+from tercet.jepsen_like.history.readers import read_history
 
 FOLDER = Path(__file__).parent / "histories"
 VERDICTS = json.loads((FOLDER / "verdicts.json").read_text())

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tercet.core.errors import OutcomeUnknown
-from tercet.jepsen_like.history import Header, Operation
+from tercet.jepsen_like.history.format import Header, Operation
 from tercet.jepsen_like.workloads.recorder import REPEATS_MAX, Recorder
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tercet.jepsen_like.checking import check_history
-from tercet.jepsen_like.history import Answer, History, Kv, Operation
+from tercet.jepsen_like.checkers.dispatch import check_history
+from tercet.jepsen_like.history.format import Answer, History, Kv, Operation
 
 GONE = "etcdserver: mvcc: required revision has been compacted"
 FUTURE = "etcdserver: mvcc: required revision is a future revision"

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tercet.jepsen_like.checkers.retention import ENDLESS, check_forgotten, forgotten, highest
-from tercet.jepsen_like.checking import check_history
-from tercet.jepsen_like.history import Answer, Header, History, Operation
+from tercet.jepsen_like.checkers.auto_compaction import ENDLESS, check_forgotten, forgotten, highest
+from tercet.jepsen_like.checkers.dispatch import check_history
+from tercet.jepsen_like.history.format import Answer, Header, History, Operation
 
 SECOND = 1_000_000_000
 GONE = "etcdserver: mvcc: required revision has been compacted"

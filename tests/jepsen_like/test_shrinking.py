@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tercet.jepsen_like.experiment import Plan
-from tercet.jepsen_like.motifs import MOTIFS, draw_motifs
-from tercet.jepsen_like.shrinking import shrink_plan
+from tercet.jepsen_like.campaign.plan import Plan
+from tercet.jepsen_like.campaign.scenarios import MOTIFS, draw_motifs
+from tercet.jepsen_like.campaign.shrink import shrink_plan
 from tercet.jepsen_like.strategies import schedules
-from tercet.sim.faults import KINDS, Fault, Schedule
-from tercet.sim.sizes import draw_sizes
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule
+from tercet.sim.faults.knobs import draw_sizes
 
 NODES = ("n1", "n2", "n3")
 

@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from tercet.jepsen_like.campaign import run_campaign
-from tercet.jepsen_like.experiment import Plan
-from tercet.jepsen_like.motifs import MOTIFS, draw_motifs, motifs_named
+from tercet.jepsen_like.campaign.plan import Plan
+from tercet.jepsen_like.campaign.pool import Pool
+from tercet.jepsen_like.campaign.runner import run_campaign
+from tercet.jepsen_like.campaign.scenarios import MOTIFS, draw_motifs, motifs_named
+from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.jepsen_like.pool import Pool
-from tercet.jepsen_like.simhunt import AIMS, hunt_simulated
-from tercet.jepsen_like.worker import Job
-from tercet.jepsen_like.workloads.mix import PROFILES
+from tercet.jepsen_like.mutations.simulator_search import AIMS, hunt_simulated
+from tercet.jepsen_like.workloads.kv import PROFILES
 
 
 def test_a_campaign_can_be_left_in_the_middle() -> None:

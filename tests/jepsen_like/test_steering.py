@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
-from tercet.jepsen_like.experiment import Outcome, Plan, written_out
-from tercet.jepsen_like.motifs import MOTIFS
-from tercet.jepsen_like.steering import GENERATION, Steering
-from tercet.sim.faults import kinds_named
+from tercet.jepsen_like.campaign.guided import GENERATION, Steering
+from tercet.jepsen_like.campaign.plan import Outcome, Plan, written_out
+from tercet.jepsen_like.campaign.scenarios import MOTIFS
+from tercet.sim.faults.catalog import kinds_named
 
 RARE = "keeper.install.renamed"
 

@@ -6,9 +6,18 @@ from typing import Any
 
 import pytest
 
-from tercet.jepsen_like.checking import check_history
-from tercet.jepsen_like.experiment import Plan, carry_out
-from tercet.jepsen_like.history import Answer, Header, History, Kv, Operation, Watch, WatchBatch, WatchEvent
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.checkers.dispatch import check_history
+from tercet.jepsen_like.history.format import (
+    Answer,
+    Header,
+    History,
+    Kv,
+    Operation,
+    Watch,
+    WatchBatch,
+    WatchEvent,
+)
 
 SECOND = 1_000_000_000
 

@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from tercet.jepsen_like.causes import shape_of
+from tercet.jepsen_like.campaign.dedupe import shape_of
+from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.kubernetes import as_etcd_tells
 from tercet.jepsen_like.checkers.watch import without_progress
-from tercet.jepsen_like.checking import check_history
-from tercet.jepsen_like.history import (
+from tercet.jepsen_like.history.format import (
     Answer,
     Header,
     History,

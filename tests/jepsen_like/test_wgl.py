@@ -11,7 +11,7 @@ from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import IMPOSSIBLE, MODELS, Model
 from tercet.jepsen_like.checkers.verdict import Limits
 from tercet.jepsen_like.checkers.wgl import search
-from tercet.jepsen_like.history import Operation
+from tercet.jepsen_like.history.format import Operation
 
 
 def explained(order: tuple[Operation, ...], model: Model) -> bool:

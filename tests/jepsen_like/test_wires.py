@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from tercet.core.wire.peer import MAGIC, Hello, encode
-from tercet.jepsen_like.ports import HOST
-from tercet.jepsen_like.real.wires import CLIENTS, Time, Wires
+from tercet.jepsen_like.real.network import CLIENTS, Time, Wires
+from tercet.jepsen_like.real.port_reservation import HOST
 
 
 @asynccontextmanager

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected
-from tercet.jepsen_like.history import Answer, Header, Operation
+from tercet.jepsen_like.history.format import Answer, Header, Operation
 from tercet.jepsen_like.workloads.recorder import Recorder
 
 

@@ -16,7 +16,7 @@ from pytest import MonkeyPatch
 from tercet.net.config import MemberConfig
 from tercet.net.real.dns import lookup_services
 from tercet.net.real.world import real_world
-from tercet.net.startup.dns import DiscoveryFailed, discover
+from tercet.net.startup.discovery_srv import DiscoveryFailed, discover
 from tercet.net.world import World
 
 ZONE = """
@@ -109,7 +109,9 @@ async def test_our_own_record_gets_our_name_and_the_others_get_numbers(world: Wo
 
 
 async def test_records_of_tls_members_give_https_urls(world: World) -> None:
-    secure = replace(CONFIG, discovery_srv="b.example", initial_advertise_peer_urls=("https://10.0.0.3:2380",))
+    secure = replace(
+        CONFIG, discovery_srv="b.example", initial_advertise_peer_urls=("https://10.0.0.3:2380",)
+    )
     found = await discover(world, secure)
     assert found.initial_cluster["me"] == ("https://n3.a.example:2380",)
     with pytest.raises(DiscoveryFailed, match='cannot find local etcd member "me" in SRV records'):

@@ -7,18 +7,18 @@ from collections.abc import Callable
 import h11
 import pytest
 
-from tercet.net import fail_points
-from tercet.net.fail_points import PLACES, FailPoints
-from tercet.net.server.http_pages import Request
+from tercet.net import failpoints
+from tercet.net.failpoints import PLACES, FailPoints
+from tercet.net.server.http.handlers import Request
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 
 @pytest.fixture
 def slept(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """How long the program has slept, each time."""
     found: list[float] = []
-    monkeypatch.setattr(fail_points.time, "sleep", found.append)
+    monkeypatch.setattr(failpoints.time, "sleep", found.append)
     return found
 
 
@@ -43,7 +43,7 @@ def test_terms_are_used_up_in_order(slept: list[float], terms: str, naps: list[f
 def test_a_panic_ends_the_process_at_once(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(fail_points.os, "_exit", lambda status: (_ for _ in ()).throw(SystemExit(status)))
+    monkeypatch.setattr(failpoints.os, "_exit", lambda status: (_ for _ in ()).throw(SystemExit(status)))
     points = FailPoints("beforeCommit=panic")
     with pytest.raises(SystemExit) as caught:
         points.reach(PLACES["beforeCommit"])

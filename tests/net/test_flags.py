@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tercet.net.flags.command_line import FlagError, UsageError, help_text, parse
-from tercet.net.flags.table import FLAGS, TABLE, Effect, Kind
-from tercet.net.flags.values import parse_duration
+from tercet.net.cli.goflags.values import parse_duration
+from tercet.net.cli.server.command_line import FlagError, UsageError, help_text, parse
+from tercet.net.cli.server.flag_table import FLAGS, TABLE, Effect, Kind
 from tercet.net.telemetry.log_rotation import Rotation
 
 NAME_SPELLINGS = [["-name", "n1"], ["-name=n1"], ["--name", "n1"], ["--name=n1"]]

@@ -12,7 +12,7 @@ import trio
 
 from tercet.net.config import MemberConfig
 from tercet.net.listeners import Listeners
-from tercet.net.real.refused import holder
+from tercet.net.real.bind_errors import holder
 from tercet.net.real.world import real_world
 from tercet.net.tls.settings import TlsSettings
 

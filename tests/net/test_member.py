@@ -14,15 +14,15 @@ import trio
 
 from tercet.core.errors import Corruption, OutcomeUnknown
 from tercet.core.trace import read_trace, verify
-from tercet.net.client import Client, RequestTimedOut, Unreachable
+from tercet.net.cli.server.command_line import parse
+from tercet.net.client.rpc import Client, RequestTimedOut, Unreachable
 from tercet.net.config import MemberConfig
-from tercet.net.flags.command_line import parse
 from tercet.net.member import Running, run_member
 from tercet.net.real.world import real_world
 from tercet.net.startup.bootstrap import BootstrapRefused
-from tercet.net.startup.same_urls import UnknownHost, same_urls
+from tercet.net.startup.url_compare import UnknownHost, same_urls
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 PATIENCE = 60.0  # seconds, for what would hang
 Test = Callable[[SimWorld, Cluster], Awaitable[None]]
@@ -275,7 +275,6 @@ async def test_a_member_that_is_stopped_in_the_middle_of_its_start_ends(tmp_path
         moments += 1
         seen: list[str] = []
         with trio.CancelScope() as scope:
-
             world = real_world("n1", seed=1, write_log=partial(stop_at, moments, seen, scope))
             with trio.fail_after(PATIENCE):
                 async with trio.open_nursery() as nursery:

@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 import trio
 
-from tercet.core.durable import load_machine
+from tercet.core.backend_schema import load_machine
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client import Client
+from tercet.net.client.rpc import Client
 from tercet.net.config import MemberConfig
-from tercet.net.node import Node
+from tercet.net.node.node import Node
 from tercet.net.startup.bootstrap import Start, plan_start
 from tercet.net.world import InlineCompute, World
 from tercet.sim.cluster import Cluster
-from tercet.sim.seeds import stream
-from tercet.sim.world import SimWorld
+from tercet.sim.engine.seeds import stream
+from tercet.sim.world.world import SimWorld
 
 Test = Callable[[SimWorld, Cluster], Awaitable[None]]
 LOOSE = {"strict_reconfig_check": False}
@@ -82,9 +82,7 @@ async def move_leader(sim: SimWorld, cluster: Cluster, name: str) -> None:
     leader = await leader_of(sim, cluster)
     async with cluster.client(f"mover-{leader}-{name}", (url(leader),)) as client:
         request = rpc.MoveLeaderRequest(targetID=(await ids(client))[name])
-        await client.call(
-            "/etcdserverpb.Maintenance/MoveLeader", request, rpc.MoveLeaderResponse.FromString
-        )
+        await client.call("/etcdserverpb.Maintenance/MoveLeader", request, rpc.MoveLeaderResponse.FromString)
 
 
 async def agree(sim: SimWorld, cluster: Cluster, names: Sequence[str]) -> None:

@@ -24,9 +24,9 @@ from tercet.core.raft.types import (
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.loop.apply import Done
+from tercet.net.node.apply import Done
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from .node_bench import TIMEOUT, Bench, on_bench, put
 

@@ -16,9 +16,9 @@ from tercet.core.raft.types import (
     HardState,
     HeartbeatReply,
 )
-from tercet.net.loop.persist import Durable, Persister
+from tercet.net.node.persist import Durable, Persister
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from .node_bench import Bench, HeldStorage, on_bench
 

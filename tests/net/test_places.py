@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from tercet.net.places import OWN_DESCRIPTORS, Places, share_out
+from tercet.net.connection_limits import OWN_DESCRIPTORS, Places, share_out
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection, World
 

@@ -13,11 +13,11 @@ import trio
 from msgspec.structs import replace
 
 from tercet.core.errors import TercetError
-from tercet.jepsen_like.experiment import Plan, carry_out
-from tercet.net.client import Client
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.net.client.rpc import Client
 from tercet.sim.cluster import Cluster
-from tercet.sim.faults import Fault
-from tercet.sim.world import SimWorld
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.world.world import SimWorld
 
 from .test_member import leader_of
 

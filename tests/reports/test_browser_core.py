@@ -11,11 +11,11 @@ import msgspec
 import pytest
 
 from tercet.core.trace import Trace, read_trace, verify
-from tercet.reports.browser_core import core_script, our_modules
 from tercet.reports.lessons.lesson import load_lesson
-from tercet.reports.lessons.playing import play_lesson, play_view
-from tercet.reports.trace_player import packed, render_page
-from tercet.reports.what_if import Turn, what_if
+from tercet.reports.lessons.runner import play_lesson, play_view
+from tercet.reports.player.page import packed, render_page
+from tercet.reports.player.pyodide_bundle import core_script, our_modules
+from tercet.reports.player.what_if import Turn, what_if
 
 from ..conftest import missing_program
 from .browser import PROGRAM, Browser
@@ -24,8 +24,8 @@ PARTS = Path(__file__).parents[2] / ".tools" / "browser"
 _ALONE = """
 import sys
 sys.path[:0] = sys.argv[1:3]
-from tercet.reports.what_if import answer_packed
-from tercet.reports.without import WITHOUT, without
+from tercet.reports.player.what_if import answer_packed
+from tercet.reports.ablations import WITHOUT, without
 for rule in WITHOUT:
     with without(rule): pass
 print(answer_packed(sys.stdin.read(), '{"turns": [{"at": 40, "do": ["go 5"]}]}')[:8])

@@ -6,8 +6,8 @@ import json
 
 from tercet.core.raft.types import Effects, Entry, HardState, Role, SnapshotMeta, SoftState, Tick
 from tercet.core.trace import Header, Step, Trace
-from tercet.reports.live_player import LivePlayer, live_view
-from tercet.reports.phrases import catalogue
+from tercet.reports.i18n import catalogue
+from tercet.reports.player.live import LivePlayer, live_view
 
 
 def truth(node: int, time: int, last: int, commit: int) -> Step:

@@ -10,10 +10,10 @@ import pytest
 
 from tercet.core.raft import RULES
 from tercet.core.trace import Header, Trace
-from tercet.reports.phrases import Phrase, catalogue, numbered, say
-from tercet.reports.trace_view import View, view_of
-from tercet.reports.without import WITHOUT
-from tercet.sim.transcript import Transcript
+from tercet.reports.ablations import WITHOUT
+from tercet.reports.i18n import Phrase, catalogue, numbered, say
+from tercet.reports.trace.view import View, view_of
+from tercet.sim.model.transcript import Transcript
 
 ROOT = Path(__file__).parents[2]
 TRANSCRIPTS = sorted((ROOT / "tests/core/transcripts").glob("raft_*.txt"))
@@ -63,7 +63,7 @@ def test_every_reason_of_a_refusal_and_every_rule_is_said_in_chinese() -> None:
 
 
 def test_every_sentence_of_the_scripts_is_said_in_chinese() -> None:
-    text = "".join(script.read_text() for script in (ROOT / "reports/player").glob("*.js"))
+    text = "".join(script.read_text() for script in (ROOT / "reports/player/static").glob("*.js"))
     said_at_once = re.findall(r'\bsay\(\[?"([^"]+)"', text)
     choices = re.findall(r'\["((?:it|its|a|this|all) [^"]+)"', text)
     assert len(said_at_once) > 20 < len(choices) + 15

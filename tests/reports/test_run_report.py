@@ -14,13 +14,13 @@ import msgspec
 import pytest
 
 from tercet.core.trace import read_trace
-from tercet.jepsen_like.experiment import Outcome, Plan, carry_out
-from tercet.jepsen_like.meanings import meaning_of
-from tercet.jepsen_like.store import Told, load_run, save_run
+from tercet.jepsen_like.campaign.explanations import meaning_of
+from tercet.jepsen_like.campaign.plan import Outcome, Plan, carry_out
+from tercet.jepsen_like.campaign.store import Told, load_run, save_run
 from tercet.reports.run.chart import Window
 from tercet.reports.run.logs import log_table
 from tercet.reports.run.report import render_report, write_report
-from tercet.reports.trace_view import view_of
+from tercet.reports.trace.view import view_of
 
 from .browser import PROGRAM, Browser
 

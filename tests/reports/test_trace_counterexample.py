@@ -15,11 +15,11 @@ import pytest
 
 from tercet.core.trace import Trace, read_trace, verify
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.reports.trace_player import render_player
-from tercet.reports.trace_view import view_of
-from tercet.sim.explorer.exhaustive.counterexample import Replayed, replay_moves
-from tercet.sim.explorer.exhaustive.report import command_of
-from tercet.sim.explorer.exhaustive.scope import Move
+from tercet.reports.player.page import render_player
+from tercet.reports.trace.view import view_of
+from tercet.sim.model.exhaustive.counterexample import Replayed, replay_moves
+from tercet.sim.model.exhaustive.report import command_of
+from tercet.sim.model.exhaustive.scope import Move
 
 from .browser import PROGRAM, Browser
 

@@ -10,10 +10,10 @@ import pytest
 
 from tercet.core.raft import RULES
 from tercet.core.trace import Trace, read_trace, verify
-from tercet.reports.phrases import say
-from tercet.reports.trace_player import render_player
-from tercet.reports.trace_still import render_still
-from tercet.reports.trace_view import LEARNS, OUTSIDE, VOTES, StepView, View, view_of
+from tercet.reports.i18n import say
+from tercet.reports.player.page import render_player
+from tercet.reports.trace.svg import render_still
+from tercet.reports.trace.view import LEARNS, OUTSIDE, VOTES, StepView, View, view_of
 
 from ..core.traced_members import member_history
 from .browser import PROGRAM, Browser

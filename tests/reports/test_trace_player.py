@@ -12,10 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.core.trace import Note, Step, Trace
-from tercet.reports.phrases import say
-from tercet.reports.trace_player import render_player
-from tercet.reports.trace_still import render_still
-from tercet.reports.trace_view import view_of
+from tercet.reports.i18n import say
+from tercet.reports.player.page import render_player
+from tercet.reports.trace.svg import render_still
+from tercet.reports.trace.view import view_of
 
 from .browser import PROGRAM, Browser
 

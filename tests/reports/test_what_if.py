@@ -14,13 +14,13 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Role
 from tercet.core.trace import Record, Step, Trace, read_trace, verify
+from tercet.reports.i18n import say
 from tercet.reports.lessons.lesson import load_lesson
-from tercet.reports.lessons.playing import play_lesson
-from tercet.reports.phrases import say
-from tercet.reports.serving import Served
-from tercet.reports.trace_player import play_of
-from tercet.reports.what_if import Question, Turn, answer, what_if
-from tercet.sim.transcript import BadCommand
+from tercet.reports.lessons.runner import play_lesson
+from tercet.reports.player.page import play_of
+from tercet.reports.player.server import Served
+from tercet.reports.player.what_if import Question, Turn, answer, what_if
+from tercet.sim.model.transcript import BadCommand
 
 from ..sim import load
 from .browser import PROGRAM, Browser

@@ -9,11 +9,11 @@ from typing import Any, cast
 import pytest
 
 from tercet.core.auth.values import Permission
-from tercet.core.durable import META_BUCKET, META_KEY, Meta, encode_meta
+from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
 from tercet.core.machine import Machine
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied, SnapshotMeta
-from tercet.sim.afresh import Afresh
+from tercet.sim.checkers.restart import Afresh
 
 READ = 0
 

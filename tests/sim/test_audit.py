@@ -18,11 +18,11 @@ import pytest
 import trio
 
 from tercet.net.world import World
-from tercet.sim import engine
-from tercet.sim.audit import Escape, harness
-from tercet.sim.contract import run_in_world
-from tercet.sim.seeds import stream
-from tercet.sim.world import SimWorld
+from tercet.sim.contract_runner import run_in_world
+from tercet.sim.engine import engine
+from tercet.sim.engine.escape_guard import Escape, harness
+from tercet.sim.engine.seeds import stream
+from tercet.sim.world.world import SimWorld
 
 ESCAPES: dict[str, Callable[[], object]] = {
     "open": lambda: open("/etc/hostname"),  # noqa: SIM115

@@ -14,9 +14,9 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.client import Client, open_client
+from tercet.net.client.rpc import Client, open_client
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 Test = Callable[[SimWorld, Cluster], Awaitable[None]]
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 
 def in_world(body: Callable[[SimWorld], Awaitable[None]]) -> None:

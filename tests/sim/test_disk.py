@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from tercet.net.world import Connection, DiskFile, World
-from tercet.sim.host import ProcessDied
-from tercet.sim.inode import SECTOR
-from tercet.sim.world import SimWorld
+from tercet.sim.world.host import ProcessDied
+from tercet.sim.world.inode import SECTOR
+from tercet.sim.world.world import SimWorld
 
 
 async def idle(world: World) -> None:

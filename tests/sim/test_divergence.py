@@ -10,20 +10,20 @@ import pytest
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.custom.definition import definition_of
 from tercet.core.errors import Corruption
 from tercet.core.machine import Command, Machine
 from tercet.core.rpc_errors import RpcError
+from tercet.core.statemachine.definition import definition_of
 from tercet.core.v2.values import Write
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.jepsen_like.experiment import Plan, carry_out
-from tercet.jepsen_like.workloads.guests.upgrades import Tally, TallyNext
-from tercet.net.database.machines import call_machine
-from tercet.net.upkeep import corruption
-from tercet.net.upkeep.corruption import DEFAULT_SECONDS, PAUSE_FACTOR
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.workloads.features.state_machine_upgrade import Tally, TallyNext
+from tercet.net.background import corruption_check
+from tercet.net.background.corruption_check import DEFAULT_SECONDS, PAUSE_FACTOR
+from tercet.net.client.state_machines import call_machine
 from tercet.sim.cluster import Cluster
-from tercet.sim.divergence import DIVERGENCES, corrupt_members
-from tercet.sim.world import SimWorld
+from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
+from tercet.sim.world.world import SimWorld
 
 ROUND = DEFAULT_SECONDS + 1
 
@@ -231,14 +231,14 @@ def test_a_member_that_restarts_with_a_diverged_backend_is_detected_early(initia
 
 
 def test_the_default_interval_grows_when_hashing_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    members, in_turns = Members(), corruption.in_turns
+    members, in_turns = Members(), corruption_check.in_turns
 
     async def slowly(steps: Any) -> Any:
         await members.sim.sleep(0.5)
         return await in_turns(steps)
 
     async def body() -> None:
-        monkeypatch.setattr(corruption, "in_turns", slowly)
+        monkeypatch.setattr(corruption_check, "in_turns", slowly)
         await members.sim.sleep(ROUND)  # the leader hashes three times in a check
         set_counter(members.nodes[members.follower].machine)
         await members.sim.sleep(PAUSE_FACTOR)

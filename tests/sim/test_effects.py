@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.sim.faults import KINDS, Fault
+from tercet.sim.faults.catalog import KINDS, Fault
 
 from .load import run
 

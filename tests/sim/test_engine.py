@@ -10,8 +10,8 @@ import traceback
 import pytest
 import trio
 
-from tercet.sim.audit import harness
-from tercet.sim.engine import SECOND, Engine, Livelock, SimulationStuck, seconds_to_ns
+from tercet.sim.engine.engine import SECOND, Engine, Livelock, SimulationStuck, seconds_to_ns
+from tercet.sim.engine.escape_guard import harness
 
 
 def test_time_starts_at_zero_and_passes_without_waiting() -> None:
@@ -72,7 +72,7 @@ def test_waiting_for_nothing_is_an_error() -> None:
 
 
 def test_a_spinning_task_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tercet.sim.engine._TURN_LIMIT", 1000)
+    monkeypatch.setattr("tercet.sim.engine.engine._TURN_LIMIT", 1000)
 
     async def main() -> None:
         while True:
@@ -84,7 +84,7 @@ def test_a_spinning_task_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_what_tasks_raise_while_they_are_ended_is_not_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """With members it was two thousand lines, before the one that said which task spins."""
-    monkeypatch.setattr("tercet.sim.engine._TURN_LIMIT", 1000)
+    monkeypatch.setattr("tercet.sim.engine.engine._TURN_LIMIT", 1000)
 
     async def main() -> None:
         try:
@@ -102,7 +102,7 @@ def test_sleeping_again_and_again_within_one_instant_is_noticed_as_spinning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Events at a standing time are no progress (campaign seed 9028 slept for less than a nanosecond)."""
-    monkeypatch.setattr("tercet.sim.engine._TURN_LIMIT", 1000)
+    monkeypatch.setattr("tercet.sim.engine.engine._TURN_LIMIT", 1000)
     engine = Engine(0)
 
     async def nap() -> None:

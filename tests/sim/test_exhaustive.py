@@ -15,18 +15,18 @@ from tercet.core.raft import AppendRequest, Entry, EntryKind, VoteRequest, encod
 from tercet.core.raft.types import Change, ChangeKind, ConfChange
 from tercet.core.trace import read_trace, verify
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
-from tercet.sim.explorer.commands import _scope, explore_command
-from tercet.sim.explorer.exhaustive import cells, report, tables
-from tercet.sim.explorer.exhaustive.counterexample import moves_of, replay_moves
-from tercet.sim.explorer.exhaustive.digests import Digests
-from tercet.sim.explorer.exhaustive.facts import Fact, History, remember
-from tercet.sim.explorer.exhaustive.local import digest_of
-from tercet.sim.explorer.exhaustive.renaming import rename
-from tercet.sim.explorer.exhaustive.report import changes_of, command_of
-from tercet.sim.explorer.exhaustive.scope import Scope
-from tercet.sim.explorer.exhaustive.search import Search
-from tercet.sim.explorer.exhaustive.tables import Tables
-from tercet.sim.invariants import Violation
+from tercet.sim.checkers.invariants import Violation
+from tercet.sim.model.commands import _scope, explore_command
+from tercet.sim.model.exhaustive import interning, node_states, report
+from tercet.sim.model.exhaustive.counterexample import moves_of, replay_moves
+from tercet.sim.model.exhaustive.interning import Tables
+from tercet.sim.model.exhaustive.node_model import digest_of
+from tercet.sim.model.exhaustive.observations import Fact, History, remember
+from tercet.sim.model.exhaustive.report import changes_of, command_of
+from tercet.sim.model.exhaustive.scope import Scope
+from tercet.sim.model.exhaustive.search import Search
+from tercet.sim.model.exhaustive.symmetry import rename
+from tercet.sim.model.exhaustive.visited_set import Digests
 
 LARGE = ("B6", "B9", "B11", "B16")  # 87,000 to 1,100,000 states: ``tercet campaign zoo --exhaustive``
 WITH_SCOPE = [name for name, one in MUTATIONS.items() if one.scope is not None and name not in LARGE]
@@ -62,7 +62,7 @@ def test_symmetry_leaves_out_states_but_loses_no_bug(monkeypatch: pytest.MonkeyP
     scope = Scope(terms=1, entries=0)
     with MUTATIONS["B1"].apply():
         finding = Search(scope).run()
-        monkeypatch.setattr(tables, "permutations", lambda nodes: [tuple(nodes)])
+        monkeypatch.setattr(interning, "permutations", lambda nodes: [tuple(nodes)])
         everything = Search(scope).run()
     assert finding.rule == everything.rule == "election safety"
     assert len(finding.labels) == len(everything.labels)
@@ -85,7 +85,7 @@ class Remembering(Search):
 def without_echoes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Tables, "normal", lambda _self, message, _node: message)
     patch.setattr(Tables, "echoes", lambda *_: ())
-    patch.setattr(cells, "is_echo", lambda *_: False)
+    patch.setattr(node_states, "is_echo", lambda *_: False)
 
 
 def without_dead(patch: pytest.MonkeyPatch) -> None:
@@ -110,7 +110,7 @@ def test_what_is_left_out_leads_nowhere_else(
     scope: Scope, without: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each of the reductions of what is under way: without it, nodes come into the very same states."""
-    monkeypatch.setattr(tables, "permutations", lambda nodes: [tuple(nodes)])
+    monkeypatch.setattr(interning, "permutations", lambda nodes: [tuple(nodes)])
     reduced = Remembering(scope)
     found = reduced.run()
     without(monkeypatch)
@@ -188,7 +188,12 @@ def test_renaming_reaches_the_configuration_changes_in_a_log() -> None:
 
     def request(sender: int, to: int, node: int) -> AppendRequest:
         return AppendRequest(
-            sender=sender, to=to, term=1, prev_log_index=0, prev_log_term=0, entries=(entry(node),),
+            sender=sender,
+            to=to,
+            term=1,
+            prev_log_index=0,
+            prev_log_term=0,
+            entries=(entry(node),),
             leader_commit=0,
         )
 

@@ -32,19 +32,18 @@ from tercet.core.raft import (
     SnapshotInstalled,
     SnapshotMeta,
     TimeoutNow,
-    following,
+    follower,
 )
 from tercet.core.raft.quorum import configuration_of
 from tercet.core.raft.state import Duty
 from tercet.core.trace import Note, read_trace, verify
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
 from tercet.jepsen_like.mutations.mutation import rerouted
-from tercet.sim.explorer.commands import explore_command, schedule_from_text, schedule_to_text
-from tercet.sim.explorer.configurations import quorums_meet
-from tercet.sim.explorer.disk import Disk
-from tercet.sim.explorer.many import explore_in_processes
-from tercet.sim.explorer.random import explore, replay, run_seed
-from tercet.sim.explorer.schedule import (
+from tercet.sim.model.commands import explore_command, schedule_from_text, schedule_to_text
+from tercet.sim.model.random.configurations import quorums_meet
+from tercet.sim.model.random.disk import Disk
+from tercet.sim.model.random.parallel import explore_in_processes
+from tercet.sim.model.random.schedule import (
     Act,
     Deviation,
     Schedule,
@@ -53,8 +52,9 @@ from tercet.sim.explorer.schedule import (
     pack_changes,
     unpack_changes,
 )
-from tercet.sim.explorer.shrink import shrink
-from tercet.sim.explorer.tracing import trace_schedule
+from tercet.sim.model.random.search import explore, replay, run_seed
+from tercet.sim.model.random.shrink import shrink
+from tercet.sim.model.random.tracing import trace_schedule
 
 from .found import FOUND
 
@@ -75,13 +75,16 @@ def test_a_run_and_its_replay_from_data_have_one_digest() -> None:
 
 def test_a_digest_is_the_same_in_another_process_and_hash_seed() -> None:
     program = (
-        "from tercet.sim.explorer.random import explore\n"
+        "from tercet.sim.model.random.search import explore\n"
         "print(explore(first_seed=7, schedules=5, seconds=3.0).digest)"
     )
     seen = [
         subprocess.run(
             [sys.executable, "-c", program],
-            env={**os.environ, "PYTHONHASHSEED": seed}, capture_output=True, check=True, text=True,
+            env={**os.environ, "PYTHONHASHSEED": seed},
+            capture_output=True,
+            check=True,
+            text=True,
         ).stdout.strip()
         for seed in ("3", "4")
     ]
@@ -123,13 +126,20 @@ def test_what_is_not_a_schedule_is_refused(text: str) -> None:
 def test_a_torn_write_between_the_commit_hint_and_its_entries_is_survived() -> None:
     """Seed 1921 of an early explorer: half of a write survived, with a hint for the other half."""
     acts = (
-        Deviation(Act.PROPOSE, 1218513, 2), Deviation(Act.CRASH_WRITE, 1283729, 1, 800000, 1),
-        Deviation(Act.PROPOSE, 1281729, 2), Deviation(Act.PROPOSE, 1284665, 2),
-        Deviation(Act.PROPOSE, 1618217, 2), Deviation(Act.HURRY, 1660647, 3, 20),
-        Deviation(Act.PROPOSE, 1706433, 2), Deviation(Act.PROPOSE, 1734515, 2),
-        Deviation(Act.PARTITION, 1890923, 36, 2928000), Deviation(Act.PROPOSE, 2210087, 2),
-        Deviation(Act.PROPOSE, 2269119, 2), Deviation(Act.PROPOSE, 2307229, 2),
-        Deviation(Act.CRASH, 2798189, 4, 200000, 1), Deviation(Act.CRASH_WRITE, 4952000, 2, 800000, 2),
+        Deviation(Act.PROPOSE, 1218513, 2),
+        Deviation(Act.CRASH_WRITE, 1283729, 1, 800000, 1),
+        Deviation(Act.PROPOSE, 1281729, 2),
+        Deviation(Act.PROPOSE, 1284665, 2),
+        Deviation(Act.PROPOSE, 1618217, 2),
+        Deviation(Act.HURRY, 1660647, 3, 20),
+        Deviation(Act.PROPOSE, 1706433, 2),
+        Deviation(Act.PROPOSE, 1734515, 2),
+        Deviation(Act.PARTITION, 1890923, 36, 2928000),
+        Deviation(Act.PROPOSE, 2210087, 2),
+        Deviation(Act.PROPOSE, 2269119, 2),
+        Deviation(Act.PROPOSE, 2307229, 2),
+        Deviation(Act.CRASH, 2798189, 4, 200000, 1),
+        Deviation(Act.CRASH_WRITE, 4952000, 2, 800000, 2),
     )
     settings = Settings(seed=1921, election_ticks=3, write_us=16_000, max_append_entries=1)
     assert replay(Schedule(settings, acts)).rule == ""
@@ -139,9 +149,12 @@ def test_a_voter_alone_sends_nothing_before_its_own_term_is_durable() -> None:
     """Seed 202300: it led a term, crashed before that was durable, and a learner was ahead for ever."""
     leave, demote = 0, pack_changes((Change(ChangeKind.ADD_LEARNER, 1),))
     acts = (
-        Deviation(Act.CRASH_WRITE, 510409, 1, 2000, 3), Deviation(Act.CHANGE, 2016833, 2, demote, 2),
-        Deviation(Act.CRASH, 2200125, 2, 20000, 3), Deviation(Act.HURRY, 4545161, 1, 20, 5),
-        Deviation(Act.CHANGE, 5054201, 1, leave), Deviation(Act.CRASH_WRITE, 5058201, 2, 800000, 5),
+        Deviation(Act.CRASH_WRITE, 510409, 1, 2000, 3),
+        Deviation(Act.CHANGE, 2016833, 2, demote, 2),
+        Deviation(Act.CRASH, 2200125, 2, 20000, 3),
+        Deviation(Act.HURRY, 4545161, 1, 20, 5),
+        Deviation(Act.CHANGE, 5054201, 1, leave),
+        Deviation(Act.CRASH_WRITE, 5058201, 2, 800000, 5),
         Deviation(Act.CRASH_WRITE, 7828000, 2, 800000, 0),
     )
     settings = Settings(seed=202300, check_quorum=False, latency_us=4000, voters=2)
@@ -338,7 +351,7 @@ def test_the_number_of_processes_changes_nothing() -> None:
 
 def test_entries_that_replace_others_are_durable_before_they_are_acknowledged() -> None:
     """A log that is long enough may still hold the old entries: those are not what is acknowledged."""
-    careful = following.on_append_request
+    careful = follower.on_append_request
 
     def hasty(state: RaftState, request: AppendRequest, duty: Duty) -> RaftState:
         after = careful(state, request, duty)

@@ -9,15 +9,21 @@ import pytest
 
 from tercet.core.raft import election
 from tercet.jepsen_like.mutations import MUTATIONS
-from tercet.jepsen_like.mutations.hunt import SHORT, Row, as_table, hunt
+from tercet.jepsen_like.mutations.model_search import SHORT, Row, as_table, hunt
 from tercet.jepsen_like.mutations.mutation import replaced
 from tercet.jepsen_like.mutations.raft_logs import HARMLESS
-from tercet.sim.explorer.random import explore
+from tercet.sim.model.random.search import explore
 
 #: Where to begin with bugs that only rare schedules show, so that nobody waits for long. After a change of
 #: the core they may be found later than that; ``tercet campaign zoo --starts 5`` begins elsewhere, too.
 NEAR: Final[Mapping[str, int]] = {
-    "B4": 1000, "B11": 500, "B12": 550, "B13": 6100, "B14": 60, "B18": 650, "B30": 820,
+    "B4": 1000,
+    "B11": 500,
+    "B12": 550,
+    "B13": 6100,
+    "B14": 60,
+    "B18": 650,
+    "B30": 820,
 }
 
 

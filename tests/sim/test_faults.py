@@ -10,14 +10,22 @@ import pytest
 import trio
 
 from tercet.net.world import World
-from tercet.sim.breakers import ARMED, BREAKERS
-from tercet.sim.chaos import Chaos
-from tercet.sim.engine import SECOND
-from tercet.sim.faults import KINDS, LEADER, Fault, Schedule, describe_schedule, draw_schedule, kinds_named
-from tercet.sim.operator import OPERATIONS
-from tercet.sim.testbed.gate import HostGate
-from tercet.sim.wire import Proxy
-from tercet.sim.world import SimWorld
+from tercet.sim.engine.engine import SECOND
+from tercet.sim.faults.catalog import (
+    KINDS,
+    LEADER,
+    Fault,
+    Schedule,
+    describe_schedule,
+    draw_schedule,
+    kinds_named,
+)
+from tercet.sim.faults.injectors import ARMED, BREAKERS
+from tercet.sim.faults.nemesis import Chaos
+from tercet.sim.faults.operator import OPERATIONS
+from tercet.sim.testbed.scheduler_hook import HostGate
+from tercet.sim.world.message_proxy import Proxy
+from tercet.sim.world.world import SimWorld
 
 NODES = ("n1", "n2", "n3")
 
@@ -228,9 +236,7 @@ def test_drawn_faults_keep_to_their_ranges_and_end_in_time() -> None:
 def test_kinds_are_named_by_name_family_or_code() -> None:
     assert kinds_named("none") == ()
     assert "lying-disk" not in kinds_named("all")
-    assert kinds_named("crash") == tuple(
-        name for name, kind in KINDS.items() if kind.family == "crash"
-    )
+    assert kinds_named("crash") == tuple(name for name, kind in KINDS.items() if kind.family == "crash")
     assert kinds_named("M1") == kinds_named("M2") == ("grow",)
     assert kinds_named("N7, pause") == ("one-way", "deaf", "mute", "pause", "slow-cpu")
     with pytest.raises(ValueError, match="no fault is called 'rain'"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.net.loop.apply import Applier
+from tercet.net.node.apply import Applier
 
 from . import load
 

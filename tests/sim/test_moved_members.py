@@ -7,7 +7,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 UPDATE = "/etcdserverpb.Cluster/MemberUpdate"
 

@@ -12,10 +12,10 @@ import trio
 from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, SnapshotChunk, encode
 from tercet.net.peers.channel import read_frames
 from tercet.net.world import Connection, World
-from tercet.sim import connection as connections
-from tercet.sim.engine import SECOND
-from tercet.sim.wire import Proxy
-from tercet.sim.world import SimWorld
+from tercet.sim.engine.engine import SECOND
+from tercet.sim.world import connection as connections
+from tercet.sim.world.message_proxy import Proxy
+from tercet.sim.world.world import SimWorld
 
 T = TypeVar("T")
 

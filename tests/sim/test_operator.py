@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.sim.faults import Fault
-from tercet.sim.operator import OPERATIONS
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.operator import OPERATIONS
 from tercet.sim.run import Result
 
 from .load import run
@@ -35,9 +35,11 @@ def test_compactions_go_on_as_long_as_their_fault() -> None:
 
 
 def test_a_member_that_was_moved_to_leads_next() -> None:
-    assert len(run_with("move-leader", targets=("n2",)).offices) + len(
-        run_with("move-leader", targets=("n3",)).offices
-    ) >= 3
+    assert (
+        len(run_with("move-leader", targets=("n2",)).offices)
+        + len(run_with("move-leader", targets=("n3",)).offices)
+        >= 3
+    )
 
 
 @pytest.mark.parametrize("amount", [0, 1])

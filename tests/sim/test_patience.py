@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from tercet.core import raft
 from tercet.core.raft import transfer
 from tercet.core.raft.state import Leadership, RaftState
-from tercet.sim.faults import Fault
-from tercet.sim.patience import Patience
+from tercet.sim.checkers.liveness import Patience
+from tercet.sim.faults.catalog import Fault
 
 from . import load
 

@@ -9,23 +9,23 @@ from typing import Any
 
 import pytest
 
-from tercet.core.durable import META_BUCKET, META_KEY, decode_meta
+from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
 from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry, HardState, Persisted
 from tercet.core.wal import reader
 from tercet.jepsen_like.mutations import resolve_mutation
-from tercet.net.loop.core_loop import CoreLoop
-from tercet.net.loop.persist import Durable, Persister
-from tercet.net.storage.keeper import Keeper
-from tercet.net.storage.log import Storage
+from tercet.net.node.core_loop import CoreLoop
+from tercet.net.node.persist import Durable, Persister
+from tercet.net.storage.committer import Keeper
+from tercet.net.storage.wal import Storage
 from tercet.net.world import Backend, World
-from tercet.sim import promises
+from tercet.sim.checkers import durability
+from tercet.sim.checkers.durable_state import DurableMember
 from tercet.sim.cluster import Cluster
-from tercet.sim.disk import SimDisk
-from tercet.sim.disk_port import DiskPort
-from tercet.sim.durable import DurableMember
-from tercet.sim.faults import Fault
-from tercet.sim.world import SimWorld
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.world.disk import SimDisk
+from tercet.sim.world.disk_port import DiskPort
+from tercet.sim.world.world import SimWorld
 
 from . import load
 
@@ -105,7 +105,7 @@ def _the_log_is_void_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _every_torn_record_is_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "_has_blank_sector", lambda *_: False)
-    monkeypatch.setattr(promises, "_FALLS", 0.3)
+    monkeypatch.setattr(durability, "_FALLS", 0.3)
 
 
 def _starts_are_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:

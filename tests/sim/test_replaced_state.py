@@ -7,8 +7,8 @@ import weakref
 import pytest
 
 from tercet.core.raft.types import SnapshotMeta
-from tercet.net.loop.core_loop import CoreLoop
-from tercet.sim.faults import Fault
+from tercet.net.node.core_loop import CoreLoop
+from tercet.sim.faults.catalog import Fault
 
 from .load import run
 

@@ -15,11 +15,11 @@ import pytest
 from click.testing import CliRunner
 
 from tercet.core.trace import read_trace, verify
-from tercet.net.node import Node
+from tercet.net.node.node import Node
 from tercet.sim.commands import make_sim_group, parse_seeds
-from tercet.sim.faults import Fault
+from tercet.sim.faults.catalog import Fault
 from tercet.sim.run import Experiment, run_simulation
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 from . import load
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio._core._run as trio_run
 
-from tercet.sim import seeds
+from tercet.sim.engine import seeds
 
 
 def _order(seed: int) -> list[int]:

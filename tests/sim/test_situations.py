@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import tercet
-from tercet.net.points import POINTS
-from tercet.sim.faults import KINDS, Fault, describe_schedule, kinds_named
-from tercet.sim.situations import LANDMARKS
+from tercet.net.failpoint_names import POINTS
+from tercet.sim.checkers.coverage_marks import LANDMARKS
+from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule, kinds_named
 
 from . import load
 

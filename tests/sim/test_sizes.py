@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 import tercet
-from tercet.core.mvcc import pages, steps
+from tercet.core.mvcc import incremental, pagination
 from tercet.core.raft.state import Config
-from tercet.core.wire.http2_limits import Http2Limits
-from tercet.jepsen_like.experiment import Plan, carry_out
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
 from tercet.net.config import MemberConfig
-from tercet.net.loop.core_loop import Limits
-from tercet.net.server.front_limits import FrontLimits
-from tercet.sim.sizes import LIMIT, SIZES, draw_sizes, holders, in_force, member_options
+from tercet.net.node.core_loop import Limits
+from tercet.net.server.limits import FrontLimits
+from tercet.sim.faults.knobs import LIMIT, SIZES, draw_sizes, holders, in_force, member_options
 
 CONSTANTS = [name for name in SIZES if "." in name and not name.startswith(LIMIT)]
 
@@ -55,9 +55,9 @@ def test_limits_and_options_are_fields_and_smaller_than_usual() -> None:
 
 
 def test_sizes_are_in_force_for_the_body_only_and_unknown_ones_are_refused() -> None:
-    with in_force({"core.mvcc.steps.PAGE_KEYS": 3, "snapshot_count": 20}):
-        assert steps.PAGE_KEYS == pages.PAGE_KEYS == 3
-    assert steps.PAGE_KEYS == pages.PAGE_KEYS == 1000
+    with in_force({"core.mvcc.incremental.PAGE_KEYS": 3, "snapshot_count": 20}):
+        assert incremental.PAGE_KEYS == pagination.PAGE_KEYS == 3
+    assert incremental.PAGE_KEYS == pagination.PAGE_KEYS == 1000
     with pytest.raises(ValueError, match="no size is called 'PAGES'"), in_force({"PAGES": 3}):
         pass
     assert member_options({"snapshot_count": 20})["wal_segment_bytes"] == MemberConfig().wal_segment_bytes

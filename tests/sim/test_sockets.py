@@ -10,9 +10,9 @@ import trio
 import trio.testing
 
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
-from tercet.sim.sockets import ConnectionStream
-from tercet.sim.world import SimWorld
+from tercet.sim.contract_runner import run_in_world
+from tercet.sim.world.sockets import ConnectionStream
+from tercet.sim.world.world import SimWorld
 
 
 def test_a_connection_is_a_correct_half_closeable_stream() -> None:

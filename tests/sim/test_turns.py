@@ -7,10 +7,10 @@ import sys
 import pytest
 import trio
 
-from tercet.jepsen_like.experiment import Plan, carry_out
-from tercet.sim import engine as engines
-from tercet.sim import turns
-from tercet.sim.engine import SECOND, Engine
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.sim.engine import engine as engines
+from tercet.sim.engine import fast_scheduler
+from tercet.sim.engine.engine import SECOND, Engine
 
 
 async def _busy(engine: Engine, told: list[object]) -> None:
@@ -61,9 +61,9 @@ def test_trio_itself_takes_the_same_turns(monkeypatch: pytest.MonkeyPatch) -> No
 def test_the_clock_takes_nearly_all_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Or simulations became slow without anybody noticing."""
     taken = {"clock": 0, "trio": 0}
-    run, current_time = turns.Turns.run, Engine.current_time
+    run, current_time = fast_scheduler.Turns.run, Engine.current_time
 
-    def count_run(self: turns.Turns) -> bool:
+    def count_run(self: fast_scheduler.Turns) -> bool:
         taken["clock"] += 1
         return run(self)
 
@@ -71,7 +71,7 @@ def test_the_clock_takes_nearly_all_turns(monkeypatch: pytest.MonkeyPatch) -> No
         taken["trio"] += sys._getframe(1).f_code.co_name == "unrolled_run"
         return current_time(self)
 
-    monkeypatch.setattr(turns.Turns, "run", count_run)
+    monkeypatch.setattr(fast_scheduler.Turns, "run", count_run)
     monkeypatch.setattr(Engine, "current_time", count_trio)
     carry_out(Plan(seed=6, seconds=2.0))
     assert taken["clock"] > 100 * taken["trio"] > 0
@@ -81,8 +81,8 @@ def test_a_trio_made_otherwise_takes_its_turns_itself(monkeypatch: pytest.Monkey
     class Other:
         pass
 
-    monkeypatch.setattr(turns._trio_run.GLOBAL_RUN_CONTEXT, "runner", Other(), raising=False)
-    assert turns.turns_of_trio() is None
+    monkeypatch.setattr(fast_scheduler._trio_run.GLOBAL_RUN_CONTEXT, "runner", Other(), raising=False)
+    assert fast_scheduler.turns_of_trio() is None
 
 
 def test_what_waits_for_another_library_is_told() -> None:

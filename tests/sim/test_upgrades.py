@@ -16,11 +16,11 @@ from tercet.core.errors import CannotApply
 from tercet.core.machine import Command, Outcome
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client import Client
-from tercet.sim.agreement import Agreement
+from tercet.net.client.rpc import Client
+from tercet.sim.checkers.convergence import Agreement
 from tercet.sim.cluster import Cluster
-from tercet.sim.operator import ask
-from tercet.sim.world import SimWorld
+from tercet.sim.faults.operator import ask
+from tercet.sim.world.world import SimWorld
 
 OLD = apply_version.SUPPORTED[-1]
 NEW = OLD + 1

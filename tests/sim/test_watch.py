@@ -7,10 +7,10 @@ import trio
 from msgspec.structs import replace
 
 from tercet.core import raft
-from tercet.core.raft import leases, reads
+from tercet.core.raft import leader_lease, read_index
 from tercet.net.world import World
-from tercet.sim.watch import Watch
-from tercet.sim.world import SimWorld
+from tercet.sim.checkers.safety import Watch
+from tercet.sim.world.world import SimWorld
 
 
 async def idle(world: World) -> None:
@@ -109,7 +109,7 @@ def test_a_new_leader_that_would_answer_too_early_is_found_though_nobody_asks(
     found = []
     for planted in (False, True):
         if planted:
-            monkeypatch.setattr(reads, "leader_is_ready", lambda _: True)
+            monkeypatch.setattr(read_index, "leader_is_ready", lambda _: True)
         watch = Watch(SimWorld(1, ("a", "b")))
         config = raft.Config(node_id=1, voters=(1, 2, 3), election_ticks=4, seed=1, read_only_lease=True)
         state = raft.restart(config, raft.HardState(1, 2, 0), (entry,))
@@ -123,7 +123,7 @@ def test_a_new_leader_that_would_answer_too_early_is_found_though_nobody_asks(
             watch("a", event, effects, state)
             replies = map(_answer_of_3, (*effects.send, *effects.send_after_persist))
             events[:0] = [raft.Receive(reply) for reply in replies if reply is not None]
-        assert state.role == raft.Role.LEADER and leases.valid(state) and state.commit_index == 0
+        assert state.role == raft.Role.LEADER and leader_lease.valid(state) and state.commit_index == 0
         found.append(watch.finish())
     assert found[0] == []
     assert "node 1 would answer reads at 0 in term 2, but 1 is committed" in found[1][0]

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from tercet.net.world import World
-from tercet.sim.host import ProcessDied
-from tercet.sim.world import SimWorld
+from tercet.sim.world.host import ProcessDied
+from tercet.sim.world.world import SimWorld
 
 
 async def idle(world: World) -> None:

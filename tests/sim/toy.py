@@ -11,7 +11,7 @@ import sys
 import trio
 
 from tercet.net.world import Connection, World
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 NAMES = ("a", "b", "c")
 

@@ -23,9 +23,23 @@ import msgspec
 from ...errors import Corruption
 
 __all__ = [
-    "BRANCH", "BRANCH_ELEMENT", "BUCKET_FLAG", "BUCKET_HEADER", "ELEMENT_BYTES", "INLINE_BYTES_MAX", "LEAF",
-    "LEAF_ELEMENT", "META", "META_BYTES", "PAGE_BYTES", "PAGE_HEADER", "PAGE_HEADER_BYTES", "DamagedDatabase",
-    "Meta", "decode_meta", "encode_meta",
+    "BRANCH",
+    "BRANCH_ELEMENT",
+    "BUCKET_FLAG",
+    "BUCKET_HEADER",
+    "ELEMENT_BYTES",
+    "INLINE_BYTES_MAX",
+    "LEAF",
+    "LEAF_ELEMENT",
+    "META",
+    "META_BYTES",
+    "PAGE_BYTES",
+    "PAGE_HEADER",
+    "PAGE_HEADER_BYTES",
+    "DamagedDatabase",
+    "Meta",
+    "decode_meta",
+    "encode_meta",
 ]
 
 #: The size of the pages that we write; files of other sizes can be read.

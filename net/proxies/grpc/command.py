@@ -14,14 +14,14 @@ import trio
 from prometheus_client import ProcessCollector
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.cli.goflags.values import FlagError
+from tercet.net.real.fd_limit import raise_open_files_limit
+from tercet.net.startup.recovery_hints import explain
 
 from ...address import read_url
 from ...config import MemberConfig
 from ...exception_groups import only_leaf
-from ...flags.values import FlagError
-from ...real.descriptors import raise_open_files_limit
 from ...real.world import real_world
-from ...startup.way_out import explain
 from ...telemetry.metrics import Metrics
 from ...telemetry.runtime_metrics import CollectorPauses, runtime_samples
 from ...tls.settings import ClientTls, TlsSettings, check_settings

@@ -14,8 +14,7 @@ from google.protobuf.message import Message
 
 from tercet.core import rpc_errors
 from tercet.core.wire.services import METHODS
-
-from ...client.prefix import prefix_end
+from tercet.net.client.rpc.prefix import prefix_end
 
 __all__ = ["Namespace"]
 

@@ -19,10 +19,10 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS, Method
+from tercet.net.client.rpc.channel import Call, Calls
+from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.errors import NotProcessed
 
-from ...client.calls import Call, Calls
-from ...client.client import Client
-from ...client.errors import NotProcessed
 from ...server.call import StreamCall, StreamHandler, UnaryHandler
 from .namespace import Namespace
 

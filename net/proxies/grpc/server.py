@@ -8,22 +8,23 @@ from dataclasses import dataclass, field, replace
 import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc.client import Client, open_client
+from tercet.net.server.http.connection import make_site_handler, only_http
+from tercet.net.server.limits import front_limits
+from tercet.net.server.mux import Front
+from tercet.net.tls.verify import common_name_in
 
-from ...client.client import Client, open_client
 from ...config import MemberConfig
 from ...listeners import Listeners, with_own_certificates
-from ...server.front import Front
-from ...server.front_limits import front_limits
-from ...server.http import make_site_handler, only_http
-from ...tls.checks import common_name_in
 from ...tls.settings import ClientTls, TlsError
 from ...world import World
+from .http import ProxyPages
 from .namespace import Namespace
-from .neighbours import Neighbours
-from .pages import ProxyPages
+from .register import Neighbours
 from .relay import Relay, RelayLimits
 
 __all__ = ["ProxyConfig", "RunningProxy", "run_proxy"]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProxyConfig:

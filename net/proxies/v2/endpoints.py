@@ -12,9 +12,10 @@ from typing import Final
 
 import msgspec
 
+from tercet.net.startup.peer_members import ask_members
+
 from ...config import MemberConfig
 from ...dial import Dialer
-from ...startup.members_page import ask_members
 from ...tls.context import peer_client_tls
 from ...world import World
 

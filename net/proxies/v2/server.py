@@ -11,18 +11,18 @@ from dataclasses import dataclass, replace
 import trio
 
 from tercet.core.errors import Rejected
+from tercet.net.connection_limits import Places, share_out
+from tercet.net.server.http.connection import make_site_handler, only_http
+from tercet.net.startup.discovery import members_at_discovery
+from tercet.net.startup.discovery_srv import members_by_dns
 
 from ...config import MemberConfig
 from ...dial import Dialer
 from ...listeners import Listeners, with_own_certificates
-from ...places import Places, share_out
-from ...server.http import make_site_handler, only_http
-from ...startup.dns import members_by_dns
-from ...startup.meeting import members_at_discovery
 from ...tls.context import peer_client_tls
 from ...world import World
 from .endpoints import Endpoints, known_peers
-from .site import ProxySite
+from .handler import ProxySite
 from .upstream import Upstreams
 
 __all__ = ["RunningProxy", "run_proxy", "starts_as_proxy"]

@@ -4,36 +4,37 @@ from __future__ import annotations
 
 import trio
 
-from ...auth.guard import Guard
+from tercet.net.auth.authenticator import Guard
+from tercet.net.background.lease_expiry import LeaseKeeper
+
 from ...auth.passwords import Passwords
 from ...auth.tokens import open_tokens
 from ...config import MemberConfig
 from ...storage.quota import Quota
 from ...telemetry.metrics import Metrics
-from ...upkeep.leases import LeaseKeeper
 from ...world import World
 from ..call import StreamHandler, UnaryHandler
-from ..console.site import Console
-from ..turns import Turns
+from ..console.handler import Console
+from ..read_scheduler import Turns
 from .auth import AuthService
-from .changes import Changes
+from .base import Answers, Member
 from .cluster import ClusterService, member_list
-from .contest import Calls, Contest
+from .concurrency import Calls, Contest
 from .election import ElectionService
 from .health import HealthService
+from .key_waiters import Changes
 from .kv import KvService
-from .leader_calls import LeaderCalls
-from .leadership import LeadershipService
+from .leader_forwarding import LeaderCalls
 from .learner import guard_streams, guard_unary
 from .lease import LeaseService
 from .lock import LockService
-from .machines import MachineService
 from .maintenance import MaintenanceService, database_bytes
-from .member import Answers, Member
+from .metrics import service_samples
+from .move_leader import LeadershipService
 from .permissions import protect_streams, protect_unary
 from .range_stream import RangeStreams
 from .reflection import ReflectionService
-from .samples import service_samples
+from .state_machines import MachineService
 from .watch import WatchService
 
 __all__ = ["Answers", "Member", "Services", "build_methods", "database_bytes", "member_list"]
@@ -68,7 +69,14 @@ class Services:
         self.turns = turns = Turns()
         kv = KvService(node, answers, guard, quota, turns, max_txn_ops=config.max_txn_ops)
         lease = LeaseService(
-            world, node, answers, guard, self.leases, self._leader, quota, turns,
+            world,
+            node,
+            answers,
+            guard,
+            self.leases,
+            self._leader,
+            quota,
+            turns,
             election_timeout_ms=config.election_timeout_ms,
         )
         maintenance = MaintenanceService(world, node, answers, guard, config, turns)

@@ -20,14 +20,14 @@ from tercet.core.machine import Outcome
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
+from tercet.net.auth.authenticator import Guard
 
-from ...auth.guard import Guard
 from ...auth.passwords import Passwords
 from ...auth.tokens import TokenProvider
 from ...tasks import Tasks
 from ...world import Probe
 from ..call import UnaryCall, UnaryHandler
-from .member import Answers, Member
+from .base import Answers, Member
 
 __all__ = ["AuthService"]
 

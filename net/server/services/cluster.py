@@ -20,14 +20,14 @@ from tercet.core.machine import Command, Outcome
 from tercet.core.members import MemberCommand, MemberView, added_member, added_member_id, list_body
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.cli.goflags.values import check_url
 
 from ...address import read_url
 from ...config import MemberConfig
-from ...flags.values import check_url
 from ...world import World
 from ..call import UnaryCall, UnaryHandler
-from .leader_calls import LeaderCalls
-from .member import Answers, Member
+from .base import Answers, Member
+from .leader_forwarding import LeaderCalls
 
 __all__ = ["ClusterService", "member_list"]
 
@@ -140,9 +140,7 @@ class ClusterService:
         known = self._member.machine.members.get(request.ID) is not None
         if known and not (request.peerURLs and all(map(_is_url, request.peerURLs))):
             raise rpc_errors.MEMBER_BAD_URLS.with_traceback(None)
-        self._member.propose(
-            Command.MEMBER_UPDATE, call.message, partial(self._finish, call), call.deadline
-        )
+        self._member.propose(Command.MEMBER_UPDATE, call.message, partial(self._finish, call), call.deadline)
 
     def promote(self, call: UnaryCall) -> None:
         """Make a learner a voter, through the leader."""

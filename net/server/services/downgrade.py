@@ -15,10 +15,10 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status, unknown_reques
 from tercet.core.versions import minor_version
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.auth.authenticator import Guard
 
-from ...auth.guard import Guard
 from ..call import UnaryCall
-from .member import Answers, Member
+from .base import Answers, Member
 
 __all__ = ["Downgrades"]
 
@@ -62,8 +62,10 @@ class Downgrades:
             self._tell(call)
         else:
             wanted = minor_version(request.version)
-            target = "" if request.action == rpc.DowngradeRequest.CANCEL or wanted is None else (
-                f"{wanted[0]}.{wanted[1]}.0"
+            target = (
+                ""
+                if request.action == rpc.DowngradeRequest.CANCEL or wanted is None
+                else (f"{wanted[0]}.{wanted[1]}.0")
             )
             payload = internal.Downgrade(target=target).SerializeToString()
             self._member.propose(Command.DOWNGRADE, payload, partial(self._done, call), call.deadline)

@@ -9,12 +9,12 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.auth.authenticator import credentials
 
-from ...auth.guard import credentials
 from ..call import StreamCall, StreamHandler
-from .contest import Contest, Entrant, created_at, prefix_of
-from .inner import perform, serve_one
-from .member import Answers
+from .base import Answers
+from .concurrency import Contest, Entrant, created_at, prefix_of
+from .loopback import perform, serve_one
 
 __all__ = ["ElectionService"]
 
@@ -128,9 +128,7 @@ class ElectionService:
             await contest.wait_for_turn(entrant, metadata)
         except LookupError:
             raise rpc_errors.ELECTION_NOT_LEADER.with_traceback(None) from None
-        leader = electionpb.LeaderKey(
-            name=request.name, key=entrant.key, rev=entrant.revision, lease=lease
-        )
+        leader = electionpb.LeaderKey(name=request.name, key=entrant.key, rev=entrant.revision, lease=lease)
         return electionpb.CampaignResponse(header=entrant.header, leader=leader)
 
     async def _replace_value(

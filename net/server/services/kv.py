@@ -10,23 +10,23 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from tercet.core.auth.permits import check_range as check_range_permission
-from tercet.core.auth.permits import check_txn as check_txn_permission
+from tercet.core.auth.authorize import check_range as check_range_permission
+from tercet.core.auth.authorize import check_txn as check_txn_permission
 from tercet.core.auth.store import AuthStore
 from tercet.core.auth.values import Identity
 from tercet.core.machine import Command, Machine, Outcome
-from tercet.core.mvcc.checks import check_delete, check_put, check_range, check_txn
 from tercet.core.mvcc.evaluate import is_read_only
-from tercet.core.mvcc.steps import Steps
+from tercet.core.mvcc.incremental import Steps
+from tercet.core.mvcc.validate import check_delete, check_put, check_range, check_txn
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.auth.authenticator import Guard
+from tercet.net.node.cooperative import restarting
 
-from ...auth.guard import Guard
-from ...loop.turns import restarting
 from ...storage.quota import Quota, put_cost, txn_cost
 from ..call import UnaryCall, UnaryHandler
-from ..turns import Turns
-from .member import Answers, Member, ProposalDone
+from ..read_scheduler import Turns
+from .base import Answers, Member, ProposalDone
 
 __all__ = ["KvService"]
 

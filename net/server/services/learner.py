@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from tercet.core import rpc_errors
 
 from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
-from .member import Member
+from .base import Member
 
 __all__ = ["guard_streams", "guard_unary"]
 

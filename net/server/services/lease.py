@@ -10,23 +10,23 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from tercet.core import rpc_errors
-from tercet.core.auth.permits import check_keys
+from tercet.core.auth.authorize import check_keys
 from tercet.core.auth.store import AuthStore
 from tercet.core.auth.values import READ, Identity
 from tercet.core.lease.lessor import MAX_TTL, minimum_ttl
 from tercet.core.machine import Command, Outcome
-from tercet.core.mvcc.steps import Steps
+from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.auth.authenticator import Guard
+from tercet.net.background.lease_expiry import LeaseKeeper
 
-from ...auth.guard import Guard
 from ...storage.quota import LEASE_COST, Quota
-from ...upkeep.leases import LeaseKeeper
 from ...world import World
 from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
-from ..turns import Turns
-from .leader_calls import LeaderCalls
-from .member import Answers, Member
+from ..read_scheduler import Turns
+from .base import Answers, Member
+from .leader_forwarding import LeaderCalls
 
 __all__ = ["LeaseService"]
 
@@ -112,7 +112,9 @@ class LeaseService:
         ids = self._keeper.ids()
         revision = machine.revision
         self._turns.start(
-            call, _listed(ids), lambda parts: self._answers.reply_in_parts(call, revision, parts),
+            call,
+            _listed(ids),
+            lambda parts: self._answers.reply_in_parts(call, revision, parts),
             at_once=len(ids) <= _LISTED_IN_A_TURN,
         )
 

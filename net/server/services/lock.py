@@ -9,8 +9,8 @@ from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..call import StreamCall, StreamHandler
-from .contest import Contest
-from .inner import perform, serve_one
+from .concurrency import Contest
+from .loopback import perform, serve_one
 
 __all__ = ["LockService"]
 

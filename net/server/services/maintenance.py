@@ -6,20 +6,20 @@ from collections.abc import Callable
 from functools import partial
 
 from tercet.core.machine import Command, Machine, Outcome
-from tercet.core.mvcc.checks import check_compaction
 from tercet.core.mvcc.hashing import hash_in_pages, hash_is_long
-from tercet.core.mvcc.steps import Steps
+from tercet.core.mvcc.incremental import Steps
+from tercet.core.mvcc.validate import check_compaction
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.auth.authenticator import Guard
+from tercet.net.node.cooperative import restarting
 
-from ...auth.guard import Guard
 from ...config import MemberConfig
-from ...loop.turns import restarting
 from ...world import World
 from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
-from ..turns import Turns
+from ..read_scheduler import Turns
+from .base import Answers, Member
 from .downgrade import Downgrades
-from .member import Answers, Member
 from .snapshots import Snapshots, open_view
 
 __all__ = ["MaintenanceService", "database_bytes"]
@@ -123,9 +123,7 @@ class MaintenanceService:
         steps = restarting(
             lambda: self._member.machine, lambda machine: _hash_history(machine, request.revision)
         )
-        self._turns.start(
-            call, steps, done, at_once=not hash_is_long(self._member.machine.store)
-        )
+        self._turns.start(call, steps, done, at_once=not hash_is_long(self._member.machine.store))
 
 
 def _hash_history(machine: Machine, asked: int) -> Steps[tuple[int, bytes]]:

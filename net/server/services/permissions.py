@@ -17,8 +17,8 @@ from google.protobuf.message import DecodeError
 
 from tercet.core.rpc_errors import UNREADABLE_TEXT, RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.auth.authenticator import Guard
 
-from ...auth.guard import Guard
 from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
 
 __all__ = ["protect_streams", "protect_unary"]

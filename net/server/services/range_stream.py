@@ -12,17 +12,17 @@ from __future__ import annotations
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.auth.permits import check_keys
+from tercet.core.auth.authorize import check_keys
 from tercet.core.auth.values import READ
-from tercet.core.mvcc.checks import check_range
 from tercet.core.mvcc.ranges import has_bounds
+from tercet.core.mvcc.validate import check_range
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
+from tercet.net.auth.authenticator import Guard
 
-from ...auth.guard import Guard
 from ..call import StreamCall, StreamHandler
-from .member import Answers, Member
+from .base import Answers, Member
 
 __all__ = ["RangeStreams"]
 

@@ -14,8 +14,8 @@ from typing import Final, TypeAlias
 import trio
 from msgspec.structs import replace
 
-from tercet.core.durable import META_BUCKET, META_KEY, decode_meta
-from tercet.core.etcd.machine import StoredKeys, state_in, state_of
+from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
+from tercet.core.etcd.convert import StoredKeys, state_in, state_of
 from tercet.core.etcd.schema import Entries, encode_state, key_entries
 from tercet.core.etcd.snapshot import DatabaseHash, Export
 from tercet.core.machine import Machine
@@ -23,7 +23,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ...world import BackendView, World
 from ..call import StreamCall
-from .member import Answers, Member
+from .base import Answers, Member
 
 __all__ = ["SNAPSHOT_CHUNK_BYTES", "SnapshotView", "Snapshots", "open_view"]
 

@@ -19,23 +19,23 @@ import trio
 from google.protobuf.message import DecodeError
 
 from tercet.core import rpc_errors
-from tercet.core.auth.permits import check_keys
+from tercet.core.auth.authorize import check_keys
 from tercet.core.auth.values import NOBODY, READ
 from tercet.core.machine import Machine
+from tercet.core.mvcc.incremental import PAGE_KEYS, Steps, finish
 from tercet.core.mvcc.ranges import range_end_of
 from tercet.core.mvcc.record import Event, encode_event
-from tercet.core.mvcc.steps import PAGE_KEYS, Steps, finish
 from tercet.core.mvcc.store import Store
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
+from tercet.net.auth.authenticator import Guard
+from tercet.net.node.cooperative import in_turns, restarting
 
-from ...auth.guard import Guard
-from ...loop.turns import in_turns, restarting
 from ...world import World
 from ..call import StreamCall, StreamHandler
-from ..crowd import Crowd
-from .member import Answers, Member
+from ..fanout import Crowd
+from .base import Answers, Member
 from .watch_hub import WatchHub
 from .watcher import Watcher
 
@@ -269,11 +269,16 @@ class _Stream:
             self._answer(store.revision, refused)
             return
         watcher = Watcher(
-            request.watch_id or self._free_id(), key, end, request.start_revision or store.revision + 1,
+            request.watch_id or self._free_id(),
+            key,
+            end,
+            request.start_revision or store.revision + 1,
             start_revision=request.start_revision,
             no_put=rpc.WatchCreateRequest.NOPUT in request.filters,
             no_delete=rpc.WatchCreateRequest.NODELETE in request.filters,
-            prev_kv=request.prev_kv, fragment=request.fragment, progress_notify=request.progress_notify,
+            prev_kv=request.prev_kv,
+            fragment=request.fragment,
+            progress_notify=request.progress_notify,
         )
         self._watchers[watcher.id] = watcher
         self._answer(store.revision, rpc.WatchResponse(watch_id=watcher.id, created=True))
@@ -391,9 +396,7 @@ class _Stream:
         """It was not cancelled; another one may have its id by now."""
         return self._watchers.get(watcher.id) is watcher
 
-    def _told(
-        self, watcher: Watcher, store: Store, events: list[Event], revision: int
-    ) -> Steps[list[bytes]]:
+    def _told(self, watcher: Watcher, store: Store, events: list[Event], revision: int) -> Steps[list[bytes]]:
         """Return the responses for these events, or for progress; requeue the watcher if more is pending."""
         progress = watcher.progress_due and not watcher.lagging and not events
         if progress:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from tercet.core.mvcc.incremental import Steps, finish
 from tercet.core.mvcc.record import Event, encode_event
-from tercet.core.mvcc.steps import Steps, finish
 from tercet.core.mvcc.store import Store
 
 __all__ = ["CHUNK_BYTES", "Watcher", "cut_at_revision"]
@@ -33,13 +33,36 @@ class Watcher:
     """
 
     __slots__ = (
-        "_pending", "_pending_bytes", "end", "fragment", "id", "lagging", "next_revision", "no_delete",
-        "no_put", "prev_kv", "progress_due", "progress_notify", "quiet", "start", "start_revision",
+        "_pending",
+        "_pending_bytes",
+        "end",
+        "fragment",
+        "id",
+        "lagging",
+        "next_revision",
+        "no_delete",
+        "no_put",
+        "prev_kv",
+        "progress_due",
+        "progress_notify",
+        "quiet",
+        "start",
+        "start_revision",
     )
 
     def __init__(
-        self, watch_id: int, start: bytes, end: bytes | None, next_revision: int, *, start_revision: int,
-        no_put: bool, no_delete: bool, prev_kv: bool, fragment: bool, progress_notify: bool,
+        self,
+        watch_id: int,
+        start: bytes,
+        end: bytes | None,
+        next_revision: int,
+        *,
+        start_revision: int,
+        no_put: bool,
+        no_delete: bool,
+        prev_kv: bool,
+        fragment: bool,
+        progress_notify: bool,
     ) -> None:
         self.id = watch_id
         self.start = start

@@ -21,17 +21,17 @@ import trio
 
 from tercet.core.machine import Command, Outcome
 from tercet.core.rpc_errors import RpcError
-from tercet.core.v2.answers import error_json, event_json
 from tercet.core.v2.errors import Reason, V2Error
-from tercet.core.v2.moments import SECOND
+from tercet.core.v2.responses import error_json, event_json
+from tercet.core.v2.timestamps import SECOND
 from tercet.core.v2.tree import Tree
 from tercet.core.v2.values import Event, Node, Write
+from tercet.net.node.node import Node as Member
 
-from ...node import Node as Member
 from ...world import World
-from ..http_pages import CHUNKED, JSON, Answer, Headers, LongAnswer, Request, plain_error
-from ..short_way import BUFFER_BYTES, Promise, Reply, ShortRequest
-from .access import Access
+from ..http.fast_path import BUFFER_BYTES, Promise, Reply, ShortRequest
+from ..http.handlers import CHUNKED, JSON, Answer, Headers, LongAnswer, Request, plain_error
+from .auth import Access
 from .parameters import Form, Read, parse_form, parse_read, parse_write, write_of_value
 from .watch import Watcher, Watchers
 
@@ -245,9 +245,7 @@ class KeysPages:
         except V2Error as error:
             done(*_refusal(error))
             return
-        keep = promise(
-            self._lines(self._node.machine.v2.index), partial(self.watchers.leave, watcher)
-        )
+        keep = promise(self._lines(self._node.machine.v2.index), partial(self.watchers.leave, watcher))
         if watcher.bodies:
             keep(watcher.bodies.popleft())
         else:

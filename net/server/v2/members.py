@@ -14,17 +14,17 @@ from google.protobuf.message import Message
 from tercet.core import rpc_errors
 from tercet.core.members import MemberView
 from tercet.core.rpc_errors import RpcError, Status
-from tercet.core.v2.answers import go_json
+from tercet.core.v2.responses import go_json
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.cli.goflags.values import check_url
+from tercet.net.node.node import Node
 
-from ...flags.values import check_url
-from ...node import Node
 from ..call import Methods
-from ..http_pages import JSON, TEXT, Answer, Request, plain_error
-from ..inner_call import InnerCall
-from ..json_complaint import json_complaint
-from .access import Access
-from .complaints import complaint, no_credentials
+from ..gateway.json_errors import json_complaint
+from ..http.handlers import JSON, TEXT, Answer, Request, plain_error
+from ..loopback_call import InnerCall
+from .auth import Access
+from .errors import complaint, no_credentials
 
 __all__ = ["MACHINES_PATH", "MEMBERS_PATH", "MemberPages"]
 

@@ -31,6 +31,7 @@ _NUMBER: Final = re.compile("[0-9]{1,20}", re.ASCII)
 _UINT64_END: Final = 1 << 64
 _AND, _PERCENT, _PLUS, _SEMICOLON = b"&%+;"
 
+
 class Read(msgspec.Struct, frozen=True):
     """A GET of ``/v2/keys``."""
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any, Final
 
 from tercet.core.raft.types import SoftState
-from tercet.core.v2.answers import go_json
-from tercet.core.v2.moments import SECOND, moment_text
+from tercet.core.v2.responses import go_json
+from tercet.core.v2.timestamps import SECOND, moment_text
+from tercet.net.cli.goflags.go_format import duration_text
+from tercet.net.node.node import Node
+from tercet.net.peers.v2_stats import Traffic
 
-from ...ctl.text import duration_text
-from ...node import Node
 from ...peers.server import PeerServer
-from ...peers.traffic import Traffic
 from ...peers.transport import Peer, Peers
 from ...world import World
-from ..http_pages import JSON, Answer, Request, plain_error
-from .complaints import complaint
+from ..http.handlers import JSON, Answer, Request, plain_error
+from .errors import complaint
 from .watch import Watchers
 
 __all__ = ["STATS_PATH", "StatsPages"]

@@ -12,12 +12,12 @@ from typing import Final
 
 import trio
 
-from tercet.core.v2.answers import event_json
 from tercet.core.v2.errors import V2Error
+from tercet.core.v2.responses import event_json
 from tercet.core.v2.store import V2Store
 from tercet.core.v2.values import Event
 
-from ..crowd import Crowd
+from ..fanout import Crowd
 
 __all__ = ["EVENTS_WAITING_MAX", "Watcher", "Watchers"]
 

@@ -31,9 +31,7 @@ _REQUESTS: dict[str, st.SearchStrategy[Message]] = {
     "UserGet": st.builds(rpc.AuthUserGetRequest, name=_NAMES),
     "UserList": st.builds(rpc.AuthUserListRequest),
     "UserDelete": st.builds(rpc.AuthUserDeleteRequest, name=_NAMES),
-    "UserChangePassword": st.builds(
-        rpc.AuthUserChangePasswordRequest, name=_NAMES, hashedPassword=_HASHES
-    ),
+    "UserChangePassword": st.builds(rpc.AuthUserChangePasswordRequest, name=_NAMES, hashedPassword=_HASHES),
     "UserGrantRole": st.builds(rpc.AuthUserGrantRoleRequest, user=_NAMES, role=_NAMES),
     "UserRevokeRole": st.builds(rpc.AuthUserRevokeRoleRequest, name=_NAMES, role=_NAMES),
     "RoleAdd": st.builds(rpc.AuthRoleAddRequest, name=_NAMES),

@@ -6,8 +6,8 @@ import pytest
 from google.protobuf.message import Message
 
 from tercet.core import rpc_errors
+from tercet.core.auth.authorize import check_range, check_txn
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate, unwrap, wrap
-from tercet.core.auth.permits import check_range, check_txn
 from tercet.core.auth.values import NOBODY, Identity
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.raft.types import Entry

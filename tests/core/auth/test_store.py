@@ -257,9 +257,7 @@ def _loaded(noted: dict[tuple[str, bytes], bytes | None]) -> AuthStore:
     return again
 
 
-@pytest.mark.parametrize(
-    ("bucket", "key"), [(USERS, b"u"), (ROLES, b"r"), (AUTH, b"authRevision")]
-)
+@pytest.mark.parametrize(("bucket", "key"), [(USERS, b"u"), (ROLES, b"r"), (AUTH, b"authRevision")])
 def test_a_damaged_row_is_corruption(bucket: str, key: bytes) -> None:
     with pytest.raises(Corruption):
         AuthStore().loaders()[bucket](key, b"\xff\xff")

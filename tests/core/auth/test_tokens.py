@@ -56,9 +56,7 @@ def test_a_user_loses_all_tokens_and_others_none() -> None:
         ("abc.18446744073709551615", ("abc", 2**64 - 1)), ("abc.18446744073709551616", None),
     ],
 )  # fmt: skip
-def test_a_simple_token_is_letters_a_point_and_an_index(
-    token: str, parts: tuple[str, int] | None
-) -> None:
+def test_a_simple_token_is_letters_a_point_and_an_index(token: str, parts: tuple[str, int] | None) -> None:
     assert split_token(token) == parts
 
 

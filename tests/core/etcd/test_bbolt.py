@@ -147,11 +147,13 @@ def test_a_page_that_leads_back_to_itself_is_noticed() -> None:
         read(bytes(data))
 
 
-whole = write({
-    b"deep": {b"%06d" % n: b"v" * 50 for n in range(300)},
-    b"inline": {b"k": b"v"},
-    b"long": {b"k": b"v" * 10_000, b"l": b"w"},
-})
+whole = write(
+    {
+        b"deep": {b"%06d" % n: b"v" * 50 for n in range(300)},
+        b"inline": {b"k": b"v"},
+        b"long": {b"k": b"v" * 10_000, b"l": b"w"},
+    }
+)
 flips = st.lists(st.tuples(st.integers(0, len(whole) - 1), st.integers(1, 255)), min_size=1, max_size=8)
 
 

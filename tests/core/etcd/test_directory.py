@@ -7,7 +7,7 @@ import json
 import google_crc32c
 import pytest
 
-from tercet.core.etcd.directory import LOG_NAME, TERM, log_file, restored_buckets, store_file, store_name
+from tercet.core.etcd.data_dir import LOG_NAME, TERM, log_file, restored_buckets, store_file, store_name
 from tercet.core.etcd.schema import EtcdState, StoredMember, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.etcd.wal import is_etcd_log, members_at, read_log

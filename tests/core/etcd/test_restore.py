@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from tercet.core.durable import META_BUCKET, META_KEY, decode_meta, load_machine
+from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta, load_machine
 from tercet.core.etcd.bbolt import DamagedDatabase
-from tercet.core.etcd.machine import StoredKeys, state_in
+from tercet.core.etcd.convert import StoredKeys, state_in
 from tercet.core.etcd.restore import Restored
 from tercet.core.etcd.schema import EtcdState, StoredLease, encode_state, key_entries
 from tercet.core.etcd.snapshot import Export, Import

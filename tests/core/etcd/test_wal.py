@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.errors import Corruption
-from tercet.core.etcd.directory import store_file
+from tercet.core.etcd.data_dir import store_file
 from tercet.core.etcd.schema import StoredMember
 from tercet.core.etcd.wal import (
     CannotAdopt,

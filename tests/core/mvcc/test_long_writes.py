@@ -12,11 +12,11 @@ from google.protobuf.message import Message
 
 from tercet.core import machine as machines
 from tercet.core.machine import Command, Machine, Outcome, encode_command
-from tercet.core.mvcc import compare, draft, evaluate, pages, steps
+from tercet.core.mvcc import compare, evaluate, incremental, pagination, write_txn
 from tercet.core.mvcc import store as stores
 from tercet.core.mvcc.hashing import hash_history
+from tercet.core.mvcc.incremental import finish
 from tercet.core.mvcc.ranges import answer_range
-from tercet.core.mvcc.steps import finish
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -28,9 +28,9 @@ KEYS = 40
 def small_pages() -> Iterator[None]:
     """Pages of a few keys, so that most requests here take many steps."""
     with pytest.MonkeyPatch.context() as patch:
-        for module in (machines, draft, evaluate, pages, steps, stores):
+        for module in (machines, write_txn, evaluate, pagination, incremental, stores):
             patch.setattr(module, "PAGE_KEYS", 4)
-        patch.setattr(pages, "FIRST_BATCH", 3)
+        patch.setattr(pagination, "FIRST_BATCH", 3)
         patch.setattr(evaluate, "_STEP_BYTES", 100)
         yield
 

@@ -9,16 +9,17 @@ from typing import Any
 import pytest
 
 from tercet.core import rpc_errors
-from tercet.core.mvcc import draft as drafts
-from tercet.core.mvcc import evaluate, hashing, pages, steps
+from tercet.core.mvcc import evaluate, hashing, pagination
+from tercet.core.mvcc import incremental as steps
 from tercet.core.mvcc import store as stores
-from tercet.core.mvcc.draft import Draft
+from tercet.core.mvcc import write_txn as drafts
 from tercet.core.mvcc.hashing import hash_history, hash_in_pages
-from tercet.core.mvcc.pages import answer_in_pages, range_is_long
+from tercet.core.mvcc.incremental import Steps, finish
+from tercet.core.mvcc.pagination import answer_in_pages, range_is_long
 from tercet.core.mvcc.ranges import answer_range
 from tercet.core.mvcc.record import Record
-from tercet.core.mvcc.steps import Steps, finish
 from tercet.core.mvcc.store import Store
+from tercet.core.mvcc.write_txn import Draft
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.services.watcher import Watcher
@@ -31,9 +32,9 @@ def everything(**fields: Any) -> rpc.RangeRequest:
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pages of a few keys, so that every read here takes many steps."""
-    for module in (drafts, evaluate, hashing, pages, steps, stores):
+    for module in (drafts, evaluate, hashing, pagination, steps, stores):
         monkeypatch.setattr(module, "PAGE_KEYS", 4)
-    monkeypatch.setattr(pages, "FIRST_BATCH", 3)
+    monkeypatch.setattr(pagination, "FIRST_BATCH", 3)
 
 
 def change(store: Store, draw: random.Random) -> None:
@@ -172,7 +173,7 @@ def test_a_range_is_long_when_it_might_visit_more_than_a_page(fields: dict[str, 
 
 
 def test_a_step_takes_fewer_records_when_they_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "PAGE_KEYS", 1_000)
+    monkeypatch.setattr(pagination, "PAGE_KEYS", 1_000)
     store = Store()
     for number in range(64):
         draft = Draft(store)
@@ -184,7 +185,7 @@ def test_a_step_takes_fewer_records_when_they_are_large(monkeypatch: pytest.Monk
 
 def test_a_few_keys_with_large_values_are_a_long_range(monkeypatch: pytest.MonkeyPatch) -> None:
     """800 keys of 500 kB were one step, and cost a leader its leadership."""
-    monkeypatch.setattr(pages, "PAGE_KEYS", 1_000)
+    monkeypatch.setattr(pagination, "PAGE_KEYS", 1_000)
     store = Store()
     for number in range(40):
         draft = Draft(store)

@@ -6,8 +6,8 @@ import pytest
 
 from tercet.core import rpc_errors
 from tercet.core.machine import Command, Machine, Outcome, encode_command
-from tercet.core.mvcc.checks import check_put, check_range, check_txn
 from tercet.core.mvcc.evaluate import is_read_only
+from tercet.core.mvcc.validate import check_put, check_range, check_txn
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc

@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tercet.core.mvcc.draft import Draft
 from tercet.core.mvcc.hashing import hash_history
+from tercet.core.mvcc.incremental import PAGE_KEYS, finish
 from tercet.core.mvcc.record import Event, Record, encode_event, make_record, make_tombstone, value_of
-from tercet.core.mvcc.steps import PAGE_KEYS, finish
 from tercet.core.mvcc.store import Store
 from tercet.core.mvcc.watch_index import WatchIndex
+from tercet.core.mvcc.write_txn import Draft
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.varint import encode_varint
 
@@ -36,8 +36,12 @@ def compact(store: Store, revision: int) -> None:
 
 
 @given(
-    st.binary(min_size=1, max_size=300), st.integers(1, 2**62), st.integers(1, 2**62), st.integers(1, 2**62),
-    st.binary(max_size=300), st.integers(-(2**63), 2**63 - 1),
+    st.binary(min_size=1, max_size=300),
+    st.integers(1, 2**62),
+    st.integers(1, 2**62),
+    st.integers(1, 2**62),
+    st.binary(max_size=300),
+    st.integers(-(2**63), 2**63 - 1),
 )
 def test_records_are_the_bytes_that_protobuf_would_write(
     key: bytes, create: int, mod: int, version: int, value: bytes, lease: int

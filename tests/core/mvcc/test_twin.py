@@ -108,9 +108,7 @@ class StoreAgainstTwin(RuleBasedStateMachine):
             rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key, range_end=end))
             for key, end in deletes
         ]
-        operations += [
-            rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value)) for key, value in puts
-        ]
+        operations += [rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value)) for key, value in puts]
         assert self.apply(Command.TXN, rpc.TxnRequest(success=operations)) is None
         self.twin.write(puts, deletes)
 

@@ -31,7 +31,15 @@ from tercet.core.raft import (
 _M = TypeVar("_M")
 
 __all__ = [
-    "Node", "cluster", "entries_of", "follower", "leader", "leaders", "progress_of", "refusal", "sent",
+    "Node",
+    "cluster",
+    "entries_of",
+    "follower",
+    "leader",
+    "leaders",
+    "progress_of",
+    "refusal",
+    "sent",
     "settle",
 ]
 

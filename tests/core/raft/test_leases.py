@@ -31,7 +31,7 @@ from tercet.core.raft import (
     restart,
     step,
 )
-from tercet.core.raft.leases import lease_ticks, valid
+from tercet.core.raft.leader_lease import lease_ticks, valid
 
 from .nodes import Node, leader
 

@@ -2,7 +2,7 @@
 
 Rules are what may happen: a tick, a message that arrives, is lost, comes twice or late, a write that ends,
 a crash that loses what is not written, a restart, proposals, reads. Invariants are the paper's properties,
-checked by ``sim.invariants`` after every step of the core and once more here, from the outside.
+checked by ``sim.checkers.invariants`` after every step of the core and once more here, from the outside.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from tercet.core.raft import (
     restart,
     step,
 )
-from tercet.sim.explorer.disk import Disk
-from tercet.sim.invariants import Invariants
+from tercet.sim.checkers.invariants import Invariants
+from tercet.sim.model.random.disk import Disk
 
 NODES = st.integers(0, 4)
 PICKS = st.integers(0, 1 << 16)
@@ -45,7 +45,9 @@ class RaftMachine(RuleBasedStateMachine):
     """Three or five nodes, a bag of messages, and disks that write when a rule says so."""
 
     @initialize(
-        size=st.sampled_from((3, 3, 5)), pre_vote=st.booleans(), check_quorum=st.booleans(),
+        size=st.sampled_from((3, 3, 5)),
+        pre_vote=st.booleans(),
+        check_quorum=st.booleans(),
         limit=st.sampled_from((1, 1024)),
     )
     def begin(self, size: int, pre_vote: bool, check_quorum: bool, limit: int) -> None:
@@ -55,8 +57,13 @@ class RaftMachine(RuleBasedStateMachine):
         self.peers: list[Peer] = []
         for node_id in range(1, size + 1):
             config = Config(
-                node_id=node_id, voters=tuple(range(1, size + 1)), pre_vote=pre_vote, election_ticks=2,
-                check_quorum=check_quorum, max_append_entries=limit, max_inflight_appends=3,
+                node_id=node_id,
+                voters=tuple(range(1, size + 1)),
+                pre_vote=pre_vote,
+                election_ticks=2,
+                check_quorum=check_quorum,
+                max_append_entries=limit,
+                max_inflight_appends=3,
             )
             self.peers.append(Peer(config))
             self._start(self.peers[-1])

@@ -30,7 +30,7 @@ from tercet.core.raft.membership import (
     voters_changed,
 )
 from tercet.core.raft.quorum import VoteResult, reached, vote_result
-from tercet.core.raft.refusals import RULES
+from tercet.core.raft.rejections import RULES
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
 IDS = (1, 2, 3, 4, 5)
@@ -41,12 +41,7 @@ def subsets(ids: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
 
 
 #: Every configuration of up to five voters, joint ones too (without learners).
-EVERY = [
-    configuration_of(voters, outgoing)
-    for voters in subsets(IDS)
-    for outgoing in subsets(IDS)
-    if voters
-]
+EVERY = [configuration_of(voters, outgoing) for voters in subsets(IDS) for outgoing in subsets(IDS) if voters]
 
 
 def majorities(group: tuple[int, ...]) -> list[frozenset[int]]:

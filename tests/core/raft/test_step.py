@@ -54,7 +54,12 @@ def append(term: int, prev: int, prev_term: int, *terms: int, commit: int = 0, s
     fresh = tuple(Entry(each, prev + 1 + offset, b"%d" % each) for offset, each in enumerate(terms))
     return Receive(
         AppendRequest(
-            sender=sender, to=1, term=term, prev_log_index=prev, prev_log_term=prev_term, entries=fresh,
+            sender=sender,
+            to=1,
+            term=term,
+            prev_log_index=prev,
+            prev_log_term=prev_term,
+            entries=fresh,
             leader_commit=commit,
         )
     )

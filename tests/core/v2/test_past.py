@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from tercet.core.errors import Corruption
-from tercet.core.v2.past import PAST_BUCKET, ROW_SIZE, PastRows
+from tercet.core.v2.event_history import PAST_BUCKET, ROW_SIZE, PastRows
 from tercet.core.v2.store import EVENTS_KEPT, V2Store
 from tercet.core.v2.values import Write
 

@@ -10,10 +10,10 @@ import pytest
 from tercet.core.command import Command, encode_command
 from tercet.core.machine import Machine, Outcome
 from tercet.core.raft.types import Entry
-from tercet.core.v2.answers import event_json
 from tercet.core.v2.errors import Reason, V2Error
-from tercet.core.v2.moments import SECOND, moment_from_text, moment_text
+from tercet.core.v2.responses import event_json
 from tercet.core.v2.store import EVENTS_KEPT
+from tercet.core.v2.timestamps import SECOND, moment_from_text, moment_text
 from tercet.core.v2.values import Expiry, Write, seconds_left
 
 NOW = 1_800_000_000 * SECOND

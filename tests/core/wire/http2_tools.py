@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 from hpack import Decoder, Encoder
 
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2 import ServerConnection
-from tercet.core.wire.http2_frames import FRAME, PREFACE, settings_frame
-from tercet.core.wire.http2_head import Route
-from tercet.core.wire.http2_limits import Http2Limits
-from tercet.core.wire.http2_streams import Event
+from tercet.core.wire.http2.connection import ServerConnection
+from tercet.core.wire.http2.frames import FRAME, PREFACE, settings_frame
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.core.wire.http2.request_head import Route
+from tercet.core.wire.http2.streams import Event
 
 DATA, HEADERS, PRIORITY, RST, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
 PUT = "/etcdserverpb.KV/Put"

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tercet.core.wire.header import HeaderPrefix, response_header
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.response_header import HeaderPrefix, response_header
 from tercet.core.wire.varint import decode_varint, encode_varint, varint_size
 
 _U64 = st.integers(0, 2**64 - 1)

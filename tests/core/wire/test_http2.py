@@ -8,10 +8,10 @@ import struct
 import pytest
 
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2 import ServerConnection
-from tercet.core.wire.http2_frames import ErrorCode, settings_frame
-from tercet.core.wire.http2_limits import Http2Limits
-from tercet.core.wire.http2_streams import (
+from tercet.core.wire.http2.connection import ServerConnection
+from tercet.core.wire.http2.frames import ErrorCode, settings_frame
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.core.wire.http2.streams import (
     Event,
     HalfClosed,
     MessageReceived,

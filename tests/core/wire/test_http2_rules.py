@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2_frames import PREFACE, ErrorCode, settings_frame
+from tercet.core.wire.http2.frames import PREFACE, ErrorCode, settings_frame
 
 from .http2_tools import (
     CONTINUATION,

@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.core.wire.grpc import MessageReader, frame_message
-from tercet.core.wire.http2 import ServerConnection
-from tercet.core.wire.http2_limits import Http2Limits
-from tercet.core.wire.http2_streams import (
+from tercet.core.wire.http2.connection import ServerConnection
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.core.wire.http2.streams import (
     HalfClosed,
     MessageReceived,
     StreamOpened,

@@ -17,7 +17,7 @@ from tercet.jepsen_like.testing.plan import TestPlan, read_plan
 from tercet.jepsen_like.testing.runs import Ran
 from tercet.jepsen_like.testing.search import with_fewer_faults
 from tercet.jepsen_like.testing.simulate import make_known
-from tercet.sim.faults import Fault
+from tercet.sim.faults.catalog import Fault
 
 
 @settings(max_examples=5)

@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from ..server.service_desk import Desk, FakeCall
 

@@ -16,7 +16,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.jwt import JwtTokens
 from tercet.net.auth.options import parse_options
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from .desk import PASSWORDS, AuthDesk, with_auth_desk
 

@@ -15,8 +15,8 @@ from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.server.gateway import ROUTES, Gateway
-from tercet.net.server.gateway_errors import GatewayFailure
+from tercet.net.server.gateway.errors import GatewayFailure
+from tercet.net.server.gateway.gateway import ROUTES, Gateway
 
 from .desk import PASSWORDS, AuthDesk, with_auth_desk
 
@@ -100,7 +100,7 @@ _REQUESTS: dict[str, list[Message]] = {
     "v3electionpb.Election/Resign": [electionpb.ResignRequest(leader=_LEADER)],
 }  # fmt: skip
 
-#: Need a login; tested with a state machine in tests/net/database/test_machines.py.
+#: Need a login; tested with a state machine in tests/net/client/test_machines.py.
 _MACHINES = {"tercetpb.Machines/Call", "tercetpb.Machines/CallMany", "tercetpb.Machines/List"}
 #: Open to everybody, as in etcd 3.4: they show no key, value, user or role.
 _OPEN = {
@@ -245,9 +245,7 @@ def test_no_path_of_the_gateway_shows_anything_to_who_has_no_right(caller: str) 
     with_auth_desk(test)
 
 
-async def _ask(
-    desk: AuthDesk, gateway: Gateway, path: str, body: bytes, metadata: dict[str, str]
-) -> bytes:
+async def _ask(desk: AuthDesk, gateway: Gateway, path: str, body: bytes, metadata: dict[str, str]) -> bytes:
     """What the gateway writes within a while; it must be a refusal."""
     lines: list[bytes] = []
 

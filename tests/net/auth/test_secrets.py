@@ -13,13 +13,13 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.auth.passwords import Passwords
-from tercet.net.client import open_client
+from tercet.net.client.rpc import open_client
 from tercet.net.config import MemberConfig
 from tercet.net.member import Running, run_member
 from tercet.net.real.world import real_world
 from tercet.net.telemetry.metrics import Metrics
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 _PASSWORD = "a password that nobody else uses"
 _WRONG = "another password, mistyped"

@@ -1,92 +1,304 @@
-"""Calls in company with a server that answers nonsense."""
+"""Calls of a state machine that travel in company: each has an outcome of its own."""
 
 from __future__ import annotations
 
+from collections import Counter
+from itertools import count, islice
 from typing import Any
 
 import pytest
 import trio
 
-from tercet.core.rpc_errors import RpcError
-from tercet.net.client.calls import Call
-from tercet.net.client.company import Company
-from tercet.net.client.errors import ConnectionLost, RequestTimedOut
-from tercet.net.client.reply import framed
-from tercet.net.real.world import RealClock
+import tercet
+from tercet.core.statemachine.batch import TOGETHER
+from tercet.core.statemachine.definition import definition_of
+from tercet.core.statemachine.registry import Machines
+from tercet.core.wire.proto import auth_pb2, machines_pb2
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.faults.operator import ask
+
+from .world import Setting, with_cluster
 
 
-class Nonsense:
-    """A connection whose server answers the first two requests together, with the same message."""
+class Ledger(tercet.StateMachine):
+    """How often each thing was noted."""
 
-    def __init__(self, answer: bytes) -> None:
-        self.answer = answer
-        self.calls: list[Call] = []
+    noted: dict[str, int]
 
-    def start(self, path: str, metadata: Any = ()) -> Call:
-        return Call(self, 1)  # type: ignore[arg-type]  # what a call needs of a connection
+    @tercet.command
+    def note(self, what: str) -> int:
+        """Note it; how often it was, so far."""
+        if what.endswith("?"):
+            raise tercet.Rejected(f"{what} Be certain")
+        self.noted[what] = self.noted.get(what, 0) + 1
+        return self.noted[what]
 
-    def pump(self, call: Call) -> None:
-        self.calls.append(call)
-        if len(self.calls) == 2:
-            for one in self.calls:
-                one.feed(framed(self.answer))
-                one.finish(None)
+    @tercet.command
+    def repeat(self, what: str, times: int) -> str:
+        """Say it many times."""
+        return what * times
 
-    def cancel(self, call: Call) -> None:
-        assert call.ended
+    @tercet.command
+    def forget(self) -> None:
+        """Forget everything."""
+        self.noted.clear()
 
-
-class Silence:
-    """A connection whose server never answers."""
-
-    def __init__(self) -> None:
-        self.calls: list[Call] = []
-
-    def start(self, path: str, metadata: Any = ()) -> Call:
-        self.calls.append(Call(self, 1))  # type: ignore[arg-type]
-        return self.calls[-1]
-
-    def pump(self, call: Call) -> None:
-        pass
-
-    def cancel(self, call: Call) -> None:
-        call.finish(ConnectionLost("the call was cancelled"))
+    @tercet.query
+    def read(self) -> dict[str, int]:
+        """All of it."""
+        return self.noted
 
 
-def test_a_request_that_nobody_waits_for_any_more_is_cancelled() -> None:
-    """Otherwise it stays open, and with it the connection that the client has left."""
-    connection = Silence()
+OPTIONS = {"machines": (definition_of(Ledger),), "bcrypt_cost": 4}
 
-    async def main() -> None:
-        company = Company(connection, RealClock())
 
-        async def call() -> None:
-            with pytest.raises(RequestTimedOut):
-                await company.call(("counter", "add"), "[]", (), 0.01)
+def test_many_calls_are_few_entries_and_each_has_its_own_outcome() -> None:
+    async def test(setting: Setting) -> None:
+        outcomes: dict[str, int | str] = {}
 
-        async with trio.open_nursery() as callers:
+        async def note(what: str, times: int) -> None:
+            for _ in range(times):
+                try:
+                    outcomes[what] = await db.call(Ledger.note, what)
+                except tercet.Rejected as refused:
+                    outcomes[what] = str(refused)
+
+        async with setting.connect() as db:
+            await db.call(Ledger.note, "first")
+            before = setting.cluster.nodes["n1"].applied_index
+            async with trio.open_nursery() as callers:
+                for number in range(20):
+                    callers.start_soon(note, f"{number}", 10)
+                    callers.start_soon(note, f"{number}?", 10)
+            entries = setting.cluster.nodes["n1"].applied_index - before
+        assert outcomes == {f"{number}": 10 for number in range(20)} | {
+            f"{number}?": f"{number}? Be certain" for number in range(20)
+        }
+        assert 10 <= entries < 40, "400 calls"
+
+    with_cluster(test, options=OPTIONS)
+
+
+def test_requests_of_several_clients_share_entries_and_each_call_has_its_own_outcome(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    done: Counter[str] = Counter()
+
+    def count_calls(name: str) -> None:
+        method = getattr(Machines, name)
+
+        def counted(self: Machines, request: Any) -> Any:
+            done[name] += 1
+            return method(self, request)
+
+        monkeypatch.setattr(Machines, name, counted)
+
+    count_calls("together")  # for each request
+    count_calls("_call_together")  # for each entry
+
+    async def test(setting: Setting) -> None:
+        counts: list[int] = []
+
+        async def use_a_client() -> None:
+            async with setting.connect() as db, trio.open_nursery() as callers:
+                for _ in range(3):
+                    callers.start_soon(note, db)
+                    callers.start_soon(ask_in_vain, db)
+
+        async def note(db: tercet.Database) -> None:
+            for _ in range(5):
+                counts.append(await db.call(Ledger.note, "it"))
+
+        async def ask_in_vain(db: tercet.Database) -> None:
+            for _ in range(5):
+                with pytest.raises(tercet.Rejected, match=r"^it\? Be certain$"):
+                    await db.call(Ledger.note, "it?")
+
+        async def keep_member_busy() -> None:
+            """Requests share an entry only if they arrive in one loop iteration, as on a loaded member."""
+            while len(counts) < 300:
+                setting.sim.pause("n1")
+                await setting.sim.sleep(0.005)
+                setting.sim.resume("n1")
+                await setting.sim.sleep(0.0001)
+
+        async with trio.open_nursery() as programs:
+            programs.start_soon(keep_member_busy)
+            for _ in range(20):
+                programs.start_soon(use_a_client)
+        assert sorted(counts) == list(range(1, 301))
+        assert 0 < done["_call_together"] < 0.7 * done["together"], done
+
+    with_cluster(test, options=OPTIONS)
+
+
+def test_large_answers_do_not_gather_in_one_entry() -> None:
+    """Every member makes all answers of an entry before it goes on, and again after a restart."""
+
+    async def test(setting: Setting) -> None:
+        async def repeat(times: int) -> None:
+            assert len(await db.call(Ledger.repeat, "x", times)) == times
+
+        async with setting.connect() as db:
+            entries = {}
+            await repeat(1)  # connects
+            for times in (100_000, 10):
+                await repeat(times)  # tells how large answers are
+                before = setting.cluster.nodes["n1"].applied_index
+                async with trio.open_nursery() as callers:
+                    for _ in range(60):
+                        callers.start_soon(repeat, times)
+                entries[times] = setting.cluster.nodes["n1"].applied_index - before
+        assert entries[100_000] >= 30 and entries[10] <= 3
+
+    with_cluster(test, options=OPTIONS)
+
+
+@pytest.mark.parametrize("leaves_after", [0, 0.0001, 0.0012, 0.002])
+def test_who_stops_waiting_leaves_the_others_alone(leaves_after: float) -> None:
+    """The first caller of a request looks at the time for all of them, and is among those that leave."""
+
+    async def test(setting: Setting) -> None:
+        answered: list[str] = []
+
+        async def note(what: str) -> None:
+            await db.call(Ledger.note, what)
+            answered.append(what)
+
+        async def leave(what: str) -> None:
+            with trio.move_on_after(leaves_after):
+                await db.call(Ledger.note, what)
+
+        async with setting.connect() as db:
+            async with trio.open_nursery() as callers:
+                for number in range(9):
+                    callers.start_soon(note if number % 3 else leave, f"{number}")
+            noted = await db.call(Ledger.read)
+        assert sorted(answered) == ["1", "2", "4", "5", "7", "8"]
+        assert set(answered) <= set(noted) and set(noted.values()) == {1}
+
+    with_cluster(test, options=OPTIONS)
+
+
+@pytest.mark.parametrize("leaves_after", [0.002, 0.9])
+def test_no_answer_comes_in_time_for_any_of_them(leaves_after: float) -> None:
+    """Who leaves is the first caller of a request, before it is sent or after."""
+
+    async def test(setting: Setting) -> None:
+        late: list[float] = []
+
+        async def note(what: str) -> None:
+            began = trio.current_time()
+            with pytest.raises(tercet.OutcomeUnknown, match="no answer to Call in time"):
+                await db.call(Ledger.note, what)
+            late.append(trio.current_time() - began)
+
+        async def leave() -> None:
+            with trio.move_on_after(leaves_after):
+                await db.call(Ledger.note, "left")
+
+        async with setting.connect(timeout=1.0) as db:
+            await db.call(Ledger.note, "first")
+            setting.sim.pause("n1")
+            async with trio.open_nursery() as callers:
+                callers.start_soon(note, "under way")
+                await trio.sleep(0.01)
+                callers.start_soon(leave)
+                await trio.sleep(0.001)
+                for number in range(8):
+                    callers.start_soon(note, f"{number}")
+                await trio.sleep(0.5)
+                callers.start_soon(note, "later")
+            setting.sim.resume("n1")
+        assert len(late) == 10 and 0.9 < min(late) <= max(late) < 1.1
+
+    with_cluster(test, options=OPTIONS)
+
+
+def test_beside_an_older_member_each_call_goes_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    having = Machines.having
+    monkeypatch.setattr(
+        Machines, "having", lambda self: {name: one for name, one in having(self).items() if name != TOGETHER}
+    )
+    asked: list[int] = []
+    together = Machines.together
+
+    def count_asked(self: Machines, request: machines_pb2.CallManyRequest) -> machines_pb2.CallRequest:
+        asked.append(len(request.calls))
+        return together(self, request)
+
+    monkeypatch.setattr(Machines, "together", count_asked)
+
+    async def test(setting: Setting) -> None:
+        async def note(what: str) -> None:
+            assert [await db.call(Ledger.note, what) for _ in range(5)] == [1, 2, 3, 4, 5]
+
+        async with setting.connect() as db, trio.open_nursery() as callers:
+            for number in range(9):
+                callers.start_soon(note, f"{number}")
+
+    with_cluster(test, options=OPTIONS)
+    assert len(asked) == 1, "it is asked once in a while, not each time"
+
+
+def test_a_call_that_is_forbidden_takes_no_other_along() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            await db.call(Ledger.note, "first")
+            client = db._client
+            for name, role in (("root", "root"), ("clerk", "clerks")):
+                await ask(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password="r"))
+                await ask(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name=role))
+                await ask(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=role))
+            grant = rpc.AuthRoleGrantPermissionRequest(name="clerks")
+            grant.perm.permType, grant.perm.key = auth_pb2.Permission.WRITE, b"machine/ledger/note"
+            await ask(client, "Auth/RoleGrantPermission", grant)
+            await ask(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+        counts: list[int] = []
+
+        async def note() -> None:
             for _ in range(3):
-                callers.start_soon(call)
+                counts.append(await db.call(Ledger.note, "it"))
 
-    trio.run(main)
-    assert connection.calls and all(call.ended for call in connection.calls)
+        async def forget() -> None:
+            for _ in range(3):
+                with pytest.raises(tercet.Rejected, match="permission denied"):
+                    await db.call(Ledger.forget)
+
+        async with setting.connect(user="clerk", password="r") as db, trio.open_nursery() as callers:
+            for _ in range(3):
+                callers.start_soon(note)
+                callers.start_soon(forget)
+        assert sorted(counts) == list(range(1, 10))
+
+    with_cluster(test, options=OPTIONS)
 
 
-@pytest.mark.parametrize("answer", [b"\xff", b"\x12\x01\xff"])
-def test_each_caller_gets_the_error_and_the_connection_goes_on(answer: bytes) -> None:
+@tercet.simulate(members=3, clients=2, machines=[Ledger], faults="crash,reset", seeds=8)
+async def test_what_is_answered_was_done_once_and_nothing_twice(world: tercet.SimulatedWorld) -> None:
+    answered: list[str] = []
     refused: list[str] = []
+    numbers = count()  # a program that was killed begins again, with other ones
 
-    async def main() -> None:
-        company = Company(Nonsense(answer), RealClock())
+    async def work() -> None:
+        async with tercet.connect(timeout=1.0) as db, trio.open_nursery() as callers:
+            for _ in range(8):
+                callers.start_soon(call, db)
 
-        async def call() -> None:
-            with pytest.raises(RpcError) as raised:
-                await company.call(("counter", "add"), "[]", (), 5.0)
-            refused.append(raised.value.message)
+    async def call(db: tercet.Database) -> None:
+        for number in islice(numbers, 20):
+            try:
+                assert await db.call(Ledger.note, f"{number}") == 1
+                answered.append(f"{number}")
+            except tercet.Rejected:
+                refused.append(f"{number}")
+            except tercet.OutcomeUnknown:
+                pass
+            await trio.sleep(0.1)
 
-        async with trio.open_nursery() as callers:
-            for _ in range(3):
-                callers.start_soon(call)
-
-    trio.run(main)
-    assert sorted(refused) == [f"need one message with answers to {calls} calls" for calls in (1, 2, 2)]
+    await world.run_clients(work)
+    async with tercet.connect(timeout=30.0) as db:
+        noted = await db.call(Ledger.read)
+    assert set(answered) <= set(noted)
+    assert not set(refused) & set(noted)
+    assert set(noted.values()) == {1}

@@ -7,7 +7,7 @@ import trio
 from tercet.core.wire.peer import Welcome, encode
 from tercet.net.peers.channel import Identity
 from tercet.net.peers.transport import Peers
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 
 def test_who_greets_and_hangs_up_at_once_is_dialled_once_a_second() -> None:

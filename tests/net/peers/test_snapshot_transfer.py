@@ -30,8 +30,8 @@ from tercet.net.peers.channel import read_frames
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.peers.snapshot_send import CHUNK_BYTES, WINDOW_CHUNKS, SnapshotSender
 from tercet.net.world import Backend, Connection
-from tercet.sim.engine import SECOND
-from tercet.sim.world import SimWorld
+from tercet.sim.engine.engine import SECOND
+from tercet.sim.world.world import SimWorld
 
 META = SnapshotMeta(9, 5, (1, 2))
 REQUEST = SnapshotRequest(sender=1, to=2, term=5, meta=META)

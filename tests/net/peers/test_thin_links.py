@@ -8,7 +8,7 @@ import pytest
 
 from tercet.net.peers.transport import Peer, Peers
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 from ..test_membership import in_cluster, leader_of, said, url
 

@@ -12,16 +12,16 @@ import pytest
 import trio
 
 from tercet.core.errors import Rejected
-from tercet.jepsen_like.workloads.v2_client import V2Client
+from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.config import MemberConfig, ProxyMode
+from tercet.net.connection_limits import OWN_DESCRIPTORS
 from tercet.net.dial import Dialer
-from tercet.net.places import OWN_DESCRIPTORS
 from tercet.net.proxies.v2.server import run_proxy, starts_as_proxy
-from tercet.net.startup.ask import Answer, ask
+from tercet.net.startup.http_client import Answer, ask
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
-from tercet.sim.contract import run_in_world
-from tercet.sim.world import SimWorld
+from tercet.sim.contract_runner import run_in_world
+from tercet.sim.world.world import SimWorld
 
 PROXY = "http://localhost:99"
 CONFIG = MemberConfig(

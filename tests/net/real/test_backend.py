@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tercet.net.real.backend import RealBackend
-from tercet.net.real.threads import DiskThreads
+from tercet.net.real.thread_pool import DiskThreads
 
 READER = """
 import lmdb, sys, time

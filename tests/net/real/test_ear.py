@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from tercet.net.real.ear import AT_ONCE, TURN_SECONDS
+from tercet.net.real.poller import AT_ONCE, TURN_SECONDS
 from tercet.net.real.world import RealConnection
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import trio
 
-from tercet.net.real.from_asyncio import Visit
+from tercet.net.real.asyncio_bridge import Visit
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
 

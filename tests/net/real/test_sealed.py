@@ -10,7 +10,7 @@ import pytest
 
 from tercet.core.errors import Corruption
 from tercet.net.real.backend import RealBackend
-from tercet.net.real.threads import DiskThreads
+from tercet.net.real.thread_pool import DiskThreads
 
 ROWS = [("key", b"%04d" % number, bytes([number]) * size) for number, size in enumerate((3, 300, 30_000) * 8)]
 

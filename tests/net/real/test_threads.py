@@ -7,8 +7,8 @@ import threading
 import pytest
 import trio
 
-from tercet.net.real import threads as real_threads
-from tercet.net.real.threads import DiskThreads
+from tercet.net.real import thread_pool as real_threads
+from tercet.net.real.thread_pool import DiskThreads
 
 
 def test_results_and_errors_come_back_and_one_thread_serves_one_job_after_the_other() -> None:

@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 
 import trio
 
-from tercet.net.places import Places
+from tercet.net.connection_limits import Places
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
-from tercet.net.server.faults import Http1Handler
-from tercet.net.server.front import Front
-from tercet.net.server.front_limits import FrontLimits
+from tercet.net.server.handler_errors import Http1Handler
+from tercet.net.server.limits import FrontLimits
+from tercet.net.server.mux import Front
 
 
 @dataclass

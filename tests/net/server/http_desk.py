@@ -11,12 +11,12 @@ from typing import Any
 import trio
 
 from tercet.core.machine import Alarm
-from tercet.core.mvcc.tally import Tally
+from tercet.core.mvcc.counters import Tally
 from tercet.core.rpc_errors import LEASE_NOT_FOUND
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.call import StreamCall, UnaryCall
-from tercet.net.server.faults import Http1Handler
+from tercet.net.server.handler_errors import Http1Handler
 from tercet.net.world import Connection, World
 
 __all__ = ["Client", "Machine", "Methods", "Node", "Row", "open_door"]
@@ -56,7 +56,7 @@ class DiskWatch:
 
 @dataclass
 class Node:
-    """As much of ``net.node.Node`` as HTTP asks for."""
+    """As much of ``net.node.node.Node`` as HTTP asks for."""
 
     member_id: int = 0xABC
     cluster_id: int = 0xDEF

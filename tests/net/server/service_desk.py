@@ -21,7 +21,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.config import MemberConfig
 from tercet.net.server.call import Client
-from tercet.net.server.inner_call import InnerCall
+from tercet.net.server.loopback_call import InnerCall
 from tercet.net.server.services import Services, build_methods
 from tercet.net.world import World
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from tercet.core.raft.types import Role
 from tercet.core.trace import Note, Step, read_trace
-from tercet.reports.live_player import live_view
+from tercet.reports.player.live import live_view
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 from ..test_membership import in_cluster, leader_of
 from .http_desk import Client

@@ -19,18 +19,18 @@ from hpack import Encoder
 from tercet.core.errors import Corruption
 from tercet.core.rpc_errors import KEY_NOT_FOUND
 from tercet.core.wire.grpc import MessageReader, frame_message
-from tercet.core.wire.http2_frames import PREFACE, settings_frame
-from tercet.core.wire.http2_limits import Http2Limits
+from tercet.core.wire.http2.frames import PREFACE, settings_frame
+from tercet.core.wire.http2.limits import Http2Limits
 from tercet.net.config import MemberConfig
-from tercet.net.places import Places
+from tercet.net.connection_limits import Places
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall, UnaryCall
-from tercet.net.server.front import Front
-from tercet.net.server.front_limits import FrontLimits
-from tercet.net.server.grpc_metrics import front_samples
-from tercet.net.server.http import make_site_handler, only_http
-from tercet.net.server.http_pages import Pages
-from tercet.net.server.short_way import Reply, ShortRequest
+from tercet.net.server.grpc.metrics import front_samples
+from tercet.net.server.http.connection import make_site_handler, only_http
+from tercet.net.server.http.fast_path import Reply, ShortRequest
+from tercet.net.server.http.handlers import Pages
+from tercet.net.server.limits import FrontLimits
+from tercet.net.server.mux import Front
 from tercet.net.world import Connection, World
 
 from ...core.wire.http2_tools import DATA, GOAWAY, HEADERS, Frame, frame, split_frames

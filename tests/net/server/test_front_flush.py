@@ -7,9 +7,9 @@ from typing import Any
 import trio
 import trio.testing
 
-from tercet.core.wire.http2 import ServerConnection
-from tercet.core.wire.http2_limits import Http2Limits
-from tercet.net.server.grpc_flush import Flusher
+from tercet.core.wire.http2.connection import ServerConnection
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.net.server.grpc.flush import Flusher
 
 
 class Owner:

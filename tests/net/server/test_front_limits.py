@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from tercet.core.wire.http2_frames import PREFACE, settings_frame
-from tercet.core.wire.http2_limits import Http2Limits
+from tercet.core.wire.http2.frames import PREFACE, settings_frame
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.net.cli.server.command_line import parse
 from tercet.net.config import MemberConfig
-from tercet.net.flags.command_line import parse
 from tercet.net.member import Running, run_member
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall, UnaryCall
-from tercet.net.server.front_limits import FrontLimits, front_limits
-from tercet.net.server.grpc_metrics import front_samples
+from tercet.net.server.grpc.metrics import front_samples
+from tercet.net.server.limits import FrontLimits, front_limits
 
 from .front_server import Services, serving
 from .test_front import _client

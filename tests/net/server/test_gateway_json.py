@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server.gateway_json import InputError, documents, from_json, to_json
+from tercet.net.server.gateway.json_codec import InputError, documents, from_json, to_json
 
 KEYS = st.binary(max_size=9)
 INT64 = st.integers(-(1 << 63), (1 << 63) - 1)

@@ -7,9 +7,9 @@ from google.protobuf.message import DecodeError, Message
 
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server import gateway_long
-from tercet.net.server.gateway_json import to_json
-from tercet.net.server.gateway_long import json_pieces
+from tercet.net.server.gateway import json_stream
+from tercet.net.server.gateway.json_codec import to_json
+from tercet.net.server.gateway.json_stream import json_pieces
 
 
 def keys(count: int, size: int = 40) -> list[kv_pb2.KeyValue]:
@@ -45,13 +45,13 @@ ANSWERS: list[Message] = [
 @pytest.mark.parametrize("piece", [1, 50, 400, 3_000, 1 << 20])
 @pytest.mark.parametrize("answer", ANSWERS, ids=lambda answer: f"{type(answer).__name__}-{answer.ByteSize()}")
 def test_the_pieces_are_the_whole_text(answer: Message, piece: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway_long, "PIECE_BYTES", piece)
+    monkeypatch.setattr(json_stream, "PIECE_BYTES", piece)
     pieces = list(json_pieces(type(answer), memoryview(answer.SerializeToString())))
     assert "".join(pieces) == to_json(answer)
 
 
 def test_no_piece_is_much_larger_than_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway_long, "PIECE_BYTES", 400)
+    monkeypatch.setattr(json_stream, "PIECE_BYTES", 400)
     pieces = list(json_pieces(rpc.RangeResponse, memoryview(RANGE.SerializeToString())))
     assert len(pieces) > 20
     assert max(map(len, pieces)) < 400 * 4
@@ -61,6 +61,6 @@ def test_no_piece_is_much_larger_than_the_others(monkeypatch: pytest.MonkeyPatch
     "data", [RANGE.SerializeToString()[:-1], RANGE.SerializeToString() + b"\x0b", b"\xff" * 100]
 )
 def test_bytes_that_are_no_message_are_refused(data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway_long, "PIECE_BYTES", 10)
+    monkeypatch.setattr(json_stream, "PIECE_BYTES", 10)
     with pytest.raises(DecodeError):
         list(json_pieces(rpc.RangeResponse, memoryview(data)))

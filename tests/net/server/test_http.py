@@ -16,7 +16,7 @@ from tercet.core.machine import Alarm
 from tercet.core.rpc_errors import TIMEOUT
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
-from tercet.net.server.http import BODY_BYTES_MAX, make_http1_handler
+from tercet.net.server.http.connection import BODY_BYTES_MAX, make_http1_handler
 
 from .http_desk import Client, Machine, Methods, Node, open_door
 

@@ -10,8 +10,8 @@ import pytest
 
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
-from tercet.net.server.admission import host_name
-from tercet.net.server.http import make_http1_handler, make_metrics_handler
+from tercet.net.server.http.connection import make_http1_handler, make_metrics_handler
+from tercet.net.server.http.cors import host_name
 
 from .http_desk import Client, Methods, Node, open_door
 

@@ -13,8 +13,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall
-from tercet.net.server.gateway_json import InputError, documents, from_json
-from tercet.net.server.http import make_http1_handler
+from tercet.net.server.gateway.json_codec import InputError, documents, from_json
+from tercet.net.server.http.connection import make_http1_handler
 
 from .http_desk import Methods, Node
 from .test_http import ask, serving

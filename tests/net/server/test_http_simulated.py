@@ -7,10 +7,10 @@ from typing import Any
 import trio
 
 from tercet.net.config import MemberConfig
-from tercet.net.server.http import IDLE_SECONDS, make_http1_handler, make_site_handler
-from tercet.net.server.http_pages import Answer, Pages, Request
+from tercet.net.server.http.connection import IDLE_SECONDS, make_http1_handler, make_site_handler
+from tercet.net.server.http.handlers import Answer, Pages, Request
 from tercet.net.world import Connection, World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from .http_desk import Methods, Node
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tercet.net.server.json_complaint import json_complaint
+from tercet.net.server.gateway.json_errors import json_complaint
 
 
 @pytest.mark.parametrize(

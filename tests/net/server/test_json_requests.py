@@ -13,8 +13,8 @@ import trio.testing
 
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
-from tercet.net.server.gateway import Gateway
-from tercet.net.server.http import BODY_BYTES_MAX, make_http1_handler
+from tercet.net.server.gateway.gateway import Gateway
+from tercet.net.server.http.connection import BODY_BYTES_MAX, make_http1_handler
 
 from .http_desk import Methods, Node, open_door
 

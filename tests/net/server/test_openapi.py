@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server.gateway import ROUTES
-from tercet.net.server.gateway_json import to_json
-from tercet.net.server.openapi import document, openapi
+from tercet.net.server.gateway.gateway import ROUTES
+from tercet.net.server.gateway.json_codec import to_json
+from tercet.net.server.gateway.openapi import document, openapi
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "openapi.json"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.net.server.console.outlook import outlook
+from tercet.net.server.console.fault_tolerance import outlook
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,11 @@ import re
 import trio
 
 from tercet.net.config import MemberConfig
-from tercet.net.server.http import make_site_handler
-from tercet.net.server.http_pages import Pages
-from tercet.net.server.short_way import Keep, Reply, ShortRequest
+from tercet.net.server.http.connection import make_site_handler
+from tercet.net.server.http.fast_path import Keep, Reply, ShortRequest
+from tercet.net.server.http.handlers import Pages
 from tercet.net.world import Connection, World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from .http_desk import Methods, Node
 

@@ -12,7 +12,7 @@ from wsproto.events import CloseConnection, Event, Ping, Pong, RejectConnection,
 
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
-from tercet.net.server.http import make_http1_handler
+from tercet.net.server.http.connection import make_http1_handler
 
 from .http_desk import Client, Methods, Node, open_door
 from .service_desk import Desk

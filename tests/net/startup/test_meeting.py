@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from tercet.jepsen_like.workloads.v2_client import V2Client
-from tercet.net.client import open_client
+from tercet.jepsen_like.workloads.clients.v2 import V2Client
+from tercet.net.client.rpc import open_client
 from tercet.net.dial import Dialer
-from tercet.net.startup.dns import DiscoveryFailed
-from tercet.net.startup.meeting_v2 import Directory
-from tercet.net.startup.meeting_v3 import Registry
+from tercet.net.startup.discovery_srv import DiscoveryFailed
+from tercet.net.startup.discovery_v2 import Directory
+from tercet.net.startup.discovery_v3 import Registry
 from tercet.net.world import Listener, World
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 
 def beside_a_service(test: Callable[[World], Awaitable[None]]) -> None:

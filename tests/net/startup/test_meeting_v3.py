@@ -7,11 +7,11 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
-from tercet.net.client import Compacted
-from tercet.net.startup.meeting_place import Place
-from tercet.net.startup.meeting_v3 import Registry
+from tercet.net.client.rpc import Compacted
+from tercet.net.startup.discovery_base import Place
+from tercet.net.startup.discovery_v3 import Registry
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 
 def test_who_waits_looks_again_when_the_past_was_compacted_meanwhile() -> None:

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tercet.core.durable import META_BUCKET, META_KEY, Meta, encode_meta
+from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
 from tercet.core.errors import Corruption, Rejected
 from tercet.core.members import MemberView
 from tercet.core.raft.types import SnapshotMeta
 from tercet.net.config import MemberConfig
 from tercet.net.real.disk import RealDisk
-from tercet.net.startup.way_out import way_out
-from tercet.net.storage.log import failure
+from tercet.net.startup.recovery_hints import way_out
+from tercet.net.storage.wal import failure
 
 
 def command(program: str, *words: str) -> str:

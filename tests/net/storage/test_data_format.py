@@ -10,21 +10,21 @@ import pytest
 import trio
 
 from tercet.core.apply_version import SUPPORTED
+from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
 from tercet.core.data_format import DATA_FORMAT, UnsupportedFormat
-from tercet.core.durable import META_BUCKET, META_KEY, decode_meta
 from tercet.core.etcd.schema import EtcdState, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.wal import HEADER_BYTES
 from tercet.core.wal import format as wal_format
+from tercet.net.cli.ctl.backend_export import as_snapshot
+from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
+from tercet.net.cli.ctl.run import run_program
+from tercet.net.cli.ctl_v2.run import run_api_2
 from tercet.net.config import MemberConfig
-from tercet.net.ctl.etcdutl_table import ETCDUTL
-from tercet.net.ctl.own_database import as_snapshot
-from tercet.net.ctl.run import run_program
-from tercet.net.ctl.v2.run import run_api_2
 from tercet.net.member import run_member
 from tercet.net.real.backend import RealBackend
 from tercet.net.real.member_world import member_world
-from tercet.net.real.threads import DiskThreads
+from tercet.net.real.thread_pool import DiskThreads
 
 NEWER = DATA_FORMAT + 1
 ANY_PORT = ("http://127.0.0.1:0",)

@@ -11,7 +11,7 @@ import pytest
 import trio
 from google.protobuf.message import Message
 
-from tercet.core.durable import Meta
+from tercet.core.backend_schema import Meta
 from tercet.core.errors import Corruption
 from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.raft.quorum import configuration_of
@@ -19,13 +19,13 @@ from tercet.core.raft.types import Entry, Event, HardState, SnapshotMeta, Snapsh
 from tercet.core.wal import Identity
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
-from tercet.net.startup.match_log import match_log
-from tercet.net.storage.keeper import Keeper, KeeperLimits
-from tercet.net.storage.lending import LOADING_SECONDS
-from tercet.net.storage.log import Recovered, Storage
+from tercet.net.startup.reconcile import match_log
+from tercet.net.storage.committer import Keeper, KeeperLimits
+from tercet.net.storage.log_retention import LOADING_SECONDS
+from tercet.net.storage.wal import Recovered, Storage
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
-from tercet.sim.world import SimWorld
+from tercet.sim.contract_runner import run_in_world
+from tercet.sim.world.world import SimWorld
 
 ME = Identity(cluster_id=0xC1, member_id=0xA1)
 TERM = 1
@@ -242,7 +242,7 @@ def test_the_log_is_kept_for_a_member_that_loads_a_snapshot_until_it_has_gone_on
 
 
 def test_nothing_is_kept_any_more_for_a_member_that_was_too_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tercet.net.storage.keeper.LENT_BYTES", 3000)
+    monkeypatch.setattr("tercet.net.storage.committer.LENT_BYTES", 3000)
 
     async def body(world: World) -> list[int]:
         member = await Opened.open(world)

@@ -15,11 +15,11 @@ from tercet.core.errors import Corruption
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import Identity, WrongDirectory
 from tercet.net.real.world import RealDisk, RealFile, real_world
-from tercet.net.storage.log import DirectoryLocked, Storage, StorageFailed
+from tercet.net.storage.wal import DirectoryLocked, Storage, StorageFailed
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
-from tercet.sim.disk_port import DiskPort
-from tercet.sim.world import SimWorld
+from tercet.sim.contract_runner import run_in_world
+from tercet.sim.world.disk_port import DiskPort
+from tercet.sim.world.world import SimWorld
 
 ME = Identity(cluster_id=0xC1, member_id=0xA1)
 SMALL = 16 << 10

@@ -9,9 +9,9 @@ import pytest
 
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import Identity
-from tercet.net.storage.log import Recovered, Storage
+from tercet.net.storage.wal import Recovered, Storage
 from tercet.net.world import World
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 ME = Identity(cluster_id=0xC1, member_id=0xA1)
 SEGMENT = 4096

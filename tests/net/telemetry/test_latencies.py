@@ -9,7 +9,7 @@ import pytest
 from hdrh.histogram import HdrHistogram
 from hdrh.log import HistogramLogReader
 
-from tercet.net.ctl.latency_files import write_latencies
+from tercet.net.cli.ctl.latency_files import write_latencies
 from tercet.net.telemetry.latencies import Latencies, merged
 
 

@@ -12,11 +12,11 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.machine import Command, Machine, encode_command
-from tercet.core.mvcc.steps import finish
+from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client import Client
+from tercet.net.client.rpc import Client
 from tercet.net.config import MemberConfig
 from tercet.net.member import Running, run_member
 from tercet.net.real.world import real_world
@@ -151,8 +151,11 @@ async def test_metrics_urls_serve_metrics_and_health_and_nothing_else(tmp_path: 
         status, lines = await fetch(address, "/metrics")
         assert status == "HTTP/1.1 200 OK"
         assert {
-            "etcd_mvcc_put_total 1.0", "etcd_debugging_mvcc_put_total 1.0", "etcd_mvcc_range_total 0.0",
-            "etcd_debugging_mvcc_keys_total 1.0", "etcd_debugging_mvcc_watcher_total 0.0",
+            "etcd_mvcc_put_total 1.0",
+            "etcd_debugging_mvcc_put_total 1.0",
+            "etcd_mvcc_range_total 0.0",
+            "etcd_debugging_mvcc_keys_total 1.0",
+            "etcd_debugging_mvcc_watcher_total 0.0",
         } <= set(lines)
         assert await fetch(address, "/health") == ("HTTP/1.1 200 OK", ['{"health":"true"}'])
         for path in ("/version", "/v3/kv/range", "/members"):

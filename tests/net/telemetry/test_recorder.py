@@ -10,8 +10,8 @@ from tercet.core.raft.types import Effects, Entry, Event, Propose, Receive, Soft
 from tercet.core.trace import Replay, Start, Step, Trace, read_trace
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
-from tercet.net.telemetry import recorder as recording
-from tercet.net.telemetry.recorder import Recorder, is_beat
+from tercet.net.telemetry import flight_recorder as recording
+from tercet.net.telemetry.flight_recorder import Recorder, is_beat
 
 from ...core.traced_cluster import small_history
 

@@ -15,7 +15,7 @@ from tercet.core.wire.proto import rpc_pb2
 from tercet.net.config import MemberConfig
 from tercet.net.member import Running, run_member
 from tercet.net.real.world import RealDisk, RealFile, real_world
-from tercet.net.telemetry.tracing import Tracer
+from tercet.net.telemetry.trace_writer import Tracer
 from tercet.net.world import World
 
 

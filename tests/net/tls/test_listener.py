@@ -15,11 +15,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tercet.net.dial import Dialer, read_url
 from tercet.net.real.world import real_world
-from tercet.net.tls.checks import CertificateRefused, check_remote, check_revoked, matches_host
 from tercet.net.tls.connection import client_common_name
 from tercet.net.tls.context import ClientCredentials, ServerCredentials
 from tercet.net.tls.listener import TlsListener
 from tercet.net.tls.settings import CIPHERS, ClientTls, TlsError, TlsSettings, openssl_ciphers
+from tercet.net.tls.verify import CertificateRefused, check_remote, check_revoked, matches_host
 from tercet.net.world import Connection, World
 
 from .files import Authority, Pair
@@ -295,9 +295,7 @@ async def test_plain_and_tls_share_a_port_where_both_are_wanted(
 
 async def test_new_certificates_are_used_without_a_restart(authority: Authority, tmp_path: Path) -> None:
     first = authority.sign("first", hosts=["127.0.0.1"], file="rotated")
-    settings = TlsSettings(
-        cert_file=first.cert_file, key_file=first.key_file, trusted_ca_file=authority.file
-    )
+    settings = TlsSettings(cert_file=first.cert_file, key_file=first.key_file, trusted_ca_file=authority.file)
     alice = authority.sign("alice")
     async with port(settings) as found:
         pinned = shown(authority, alice)._replace(allowed_cn="second")

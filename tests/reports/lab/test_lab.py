@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from tercet.reports.lab.commands import lab
-from tercet.sim.lab import parts
+from tercet.sim.model.lab import parts
 
 FIGURE_2 = (Path(__file__).parent / "figure2.py").read_text()
 Written = Callable[..., Path]

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tercet.reports.lessons.lesson import course
-from tercet.reports.lessons.playing import play_lesson, play_view
-from tercet.reports.trace_player import Play, render_page
+from tercet.reports.lessons.runner import play_lesson, play_view
+from tercet.reports.player.page import Play, render_page
 
 from ..browser import PROGRAM, Browser
 

@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from tercet.core.trace import verify
 from tercet.reports.lessons.commands import lesson as command
-from tercet.reports.lessons.help import translated
 from tercet.reports.lessons.lesson import BadLesson, Lesson, course, parse_lesson
-from tercet.reports.lessons.playing import play_lesson
+from tercet.reports.lessons.localized_help import translated
+from tercet.reports.lessons.runner import play_lesson
 
 COURSE = course()
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 import tercet
-from tercet.core.custom.definition import definition_of
 from tercet.core.machine import Command, encode_command
 from tercet.core.members import bootstrap_entries
 from tercet.core.raft.types import Entry
+from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.sim.machines.check import find_chance
+from tercet.sim.checkers.determinism import find_chance
 
 from .careless import MACHINES, Chance, Clean, Clock, Hidden, Order
 

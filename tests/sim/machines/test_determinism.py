@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.jepsen_like.experiment import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, carry_out
 
 
 @pytest.mark.parametrize("seed", [3, 4])

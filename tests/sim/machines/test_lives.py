@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 import tercet
-from tercet.core.custom.definition import definition_of
 from tercet.core.errors import CannotApply
+from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.sim.agreement import Agreement
+from tercet.sim.checkers.convergence import Agreement
 from tercet.sim.cluster import Cluster
-from tercet.sim.operator import ask
-from tercet.sim.world import SimWorld
+from tercet.sim.faults.operator import ask
+from tercet.sim.world.world import SimWorld
 
 #: Small, so that the log is let go and a newcomer needs a snapshot.
 SHORT_LOG = {"snapshot_count": 20, "snapshot_catchup_entries": 3}

@@ -7,7 +7,7 @@ import random
 import pytest
 
 import tercet
-from tercet.sim.machines import runaway
+from tercet.sim.checkers import runaway_calls
 from tercet.sim.testbed.world import NotDeterministic, SimulatedWorld
 
 _SOURCES = [random.randrange]  # the lint does not look into containers
@@ -70,7 +70,7 @@ def test_a_machine_that_draws_is_found_out() -> None:
 
 
 def test_a_runaway_command_fails_the_test_with_its_entry_and_stack(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runaway, "CPU_SECONDS", 0.2)
+    monkeypatch.setattr(runaway_calls, "CPU_SECONDS", 0.2)
 
     async def spin() -> None:
         async with tercet.connect() as db:
@@ -80,5 +80,5 @@ def test_a_runaway_command_fails_the_test_with_its_entry_and_stack(monkeypatch: 
     async def test(world: SimulatedWorld) -> None:
         await world.run_clients(spin)
 
-    with pytest.raises(runaway.RunawayCall, match=r"(?s)tickets.spin \(entry \d+\) has not .* in spin"):
+    with pytest.raises(runaway_calls.RunawayCall, match=r"(?s)tickets.spin \(entry \d+\) has not .* in spin"):
         test()

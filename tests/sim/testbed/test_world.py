@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.sim.faults import Fault
+from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.world import SimulatedWorld, TooLong
 
 

@@ -10,9 +10,9 @@ import trio
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client import Client
+from tercet.net.client.rpc import Client
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 Test = Callable[[SimWorld, Cluster], Awaitable[None]]
 

@@ -9,7 +9,7 @@ import trio
 from tercet.core.wire.proto import health_pb2 as healthpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from ..service_desk import Desk, FakeCall, FakeStream
 

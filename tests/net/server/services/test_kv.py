@@ -13,7 +13,7 @@ from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from ..service_desk import Desk
 
@@ -122,9 +122,7 @@ def test_members_are_listed_without_a_revision_and_get_names_when_published() ->
         member = response.members[0]
         assert (member.name, list(member.peerURLs)) == ("", ["http://localhost:2380"])
         attributes = internal.MemberAttributes(member_id=member.ID, name="n1", client_urls=["http://c"])
-        desk.member.propose(
-            Command.MEMBER_ATTRIBUTES, attributes.SerializeToString(), lambda outcome: None
-        )
+        desk.member.propose(Command.MEMBER_ATTRIBUTES, attributes.SerializeToString(), lambda outcome: None)
         member = desk.ask("Cluster/MemberList", rpc.MemberListRequest(linearizable=True)).members[0]
         assert (member.name, list(member.clientURLs)) == ("n1", ["http://c"])
 

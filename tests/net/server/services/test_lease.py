@@ -11,7 +11,7 @@ from tercet.core import rpc_errors
 from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from ..service_desk import Desk, FakeCall
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import trio
 
-from tercet.core.mvcc.pages import answer_in_pages
-from tercet.core.mvcc.steps import finish
+from tercet.core.mvcc.incremental import finish
+from tercet.core.mvcc.pagination import answer_in_pages
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from ..service_desk import Desk, FakeStream
 

@@ -18,9 +18,7 @@ from tercet.net.server.services.reflection import ReflectionService
 
 from ..front_server import Services, serving
 
-PATHS = [
-    f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo" for version in ("v1", "v1alpha")
-]
+PATHS = [f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo" for version in ("v1", "v1alpha")]
 
 
 def _services() -> Services:

@@ -14,12 +14,12 @@ from tercet.core.mvcc import store as stores
 from tercet.core.mvcc.record import Event, make_record
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.server.crowd import TOLD_AT_ONCE
+from tercet.net.server.fanout import TOLD_AT_ONCE
 from tercet.net.server.services import watch as watches
 from tercet.net.server.services import watch_hub
 from tercet.net.server.services.watcher import cut_at_revision
 from tercet.net.world import World
-from tercet.sim.contract import run_in_world
+from tercet.sim.contract_runner import run_in_world
 
 from ..service_desk import Desk, FakeStream, Shelf
 
@@ -429,8 +429,15 @@ KEYS = st.sampled_from([b"a", b"b", b"ab"])
 
 @settings(max_examples=40, deadline=None)
 @given(
-    st.lists(st.one_of(st.tuples(st.just("put"), KEYS), st.tuples(st.just("delete"), KEYS),
-                       st.tuples(st.just("rest"), KEYS), st.tuples(st.just("read"), KEYS)), max_size=60),
+    st.lists(
+        st.one_of(
+            st.tuples(st.just("put"), KEYS),
+            st.tuples(st.just("delete"), KEYS),
+            st.tuples(st.just("rest"), KEYS),
+            st.tuples(st.just("read"), KEYS),
+        ),
+        max_size=60,
+    ),
     st.integers(1, 12),
     st.integers(0, 2),
 )

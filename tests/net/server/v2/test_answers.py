@@ -11,7 +11,7 @@ import h11
 
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 from .record import KEPT
 

@@ -11,10 +11,10 @@ import pytest
 import trio
 
 from tercet.core.v2.tree import Tree
-from tercet.jepsen_like.workloads.v2_client import V2Client, V2Reply
+from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
 from tercet.net.world import Connection, InlineCompute
 from tercet.sim.cluster import Cluster
-from tercet.sim.world import SimWorld
+from tercet.sim.world.world import SimWorld
 
 T = TypeVar("T")
 Test = Callable[[SimWorld, Cluster], Awaitable[None]]

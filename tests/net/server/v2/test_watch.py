@@ -8,7 +8,7 @@ import trio.testing
 
 from tercet.core.v2.store import V2Store
 from tercet.core.v2.values import Write
-from tercet.net.server.crowd import TOLD_AT_ONCE
+from tercet.net.server.fanout import TOLD_AT_ONCE
 from tercet.net.server.v2.watch import Watchers
 
 

@@ -1,0 +1,294 @@
+"""Long reads, a page at a time (``mvcc.steps``).
+
+Each step visits a page of keys at most, or makes a page of the answer, and the store may change between two
+steps. The answer is nevertheless that of one revision: it is fixed at the first step, older records stay in
+their keys' histories, and a pin keeps a compaction from dropping them before the read is done or closed.
+
+Sorting cannot be done in one piece either: pages are sorted one by one and then merged. What is held is the
+answer itself, in pages, and for a sort the records (not their values).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+from heapq import merge
+from itertools import islice
+from typing import Any, Final, Protocol
+
+from ..wire.proto import rpc_pb2 as rpc
+from .incremental import FIRST_BATCH, PAGE_BYTES, PAGE_KEYS, Steps, next_batch
+from .ranges import (
+    SORT_KEYS,
+    Readable,
+    has_bounds,
+    range_end_of,
+    read_revision,
+    shown_field,
+    shown_head,
+    tail,
+    within_bounds,
+)
+from .record import Record, value_of, without_value
+
+__all__ = [
+    "Pageable",
+    "answer_in_pages",
+    "answer_in_slices",
+    "range_is_long",
+    "select_in_pages",
+    "wire_forms_in_pages",
+]
+
+_HEAD_BYTES: Final = 64
+
+
+class Pageable(Readable, Protocol):
+    """What can be read over several turns: the store itself, or a draft of a transaction."""
+
+    @property
+    def settled(self) -> bool: ...
+
+    def span(self, start: bytes, end: bytes | None) -> int: ...
+
+    def keys_from(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]: ...
+
+    def of_keys(self, keys: Iterable[bytes], revision: int) -> list[Record]: ...
+
+    def pin(self, revision: int) -> None: ...
+
+    def unpin(self, revision: int) -> None: ...
+
+
+def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
+    """Whether answering at once might visit more than a page of keys, or of bytes; O(log n).
+
+    How large values are is not known before they are read, so more than a few are always read in steps.
+    """
+    if not request.range_end:
+        return False
+    most = PAGE_KEYS if request.count_only or request.keys_only else FIRST_BATCH
+    if view.span(request.key, range_end_of(request.key, request.range_end)) <= most:
+        return False
+    if 0 < request.revision < view.revision or not view.settled:
+        return True  # counting visits all
+    if request.count_only:
+        return False
+    return bool(request.sort_order) or has_bounds(request) or not 0 < request.limit <= most
+
+
+def select_in_pages(
+    view: Pageable, start: bytes, end: bytes | None, revision: int, enough: int = 0
+) -> Iterator[list[Record]]:
+    """As ``Store.select``, a page of keys at a time; who lets things happen between two has pinned it.
+
+    Args:
+        enough: the caller will probably need no more; 0: it will.
+    """
+    size = min(PAGE_KEYS, enough + FIRST_BATCH) if enough else PAGE_KEYS
+    while True:
+        keys = view.keys_from(start, end, size)
+        yield view.of_keys(keys, revision)
+        if len(keys) < size:
+            return
+        size = PAGE_KEYS
+        start = keys[-1] + b"\0"
+
+
+def wire_forms_in_pages(
+    view: Readable, records: Iterable[Record]
+) -> Iterator[tuple[list[Record], list[bytes]]]:
+    """The wire forms of records, about a page of bytes at a time, with their records."""
+    rest = iter(records)
+    batch, room = FIRST_BATCH, PAGE_BYTES
+    shown: list[Record] = []
+    forms: list[bytes] = []
+    while found := list(islice(rest, batch)):
+        read = view.data_of_all(found)
+        size = sum(map(len, read))
+        shown += found
+        forms += read
+        room -= size
+        if room <= 0 or len(shown) >= PAGE_KEYS:
+            yield shown, forms
+            shown, forms, room = [], [], PAGE_BYTES
+        batch = min(next_batch(len(found), size, room), PAGE_KEYS - len(shown))
+    if shown:
+        yield shown, forms
+
+
+def answer_in_pages(view: Pageable, request: rpc.RangeRequest) -> Steps[list[bytes]]:
+    """As ``ranges.answer_range``, in steps; the body in parts, to be joined or sent one after the other.
+
+    Raises:
+        RpcError: FUTURE_REVISION or COMPACTED, at the first step.
+    """
+    revision = read_revision(view, request.revision)
+    view.pin(revision)
+    try:
+        reading = _Reading(view, request, revision)
+        yield from reading.steps()
+        return reading.parts
+    finally:
+        view.unpin(revision)
+
+
+def answer_in_slices(view: Pageable, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
+    """As ``answer_in_pages``, with each step's parts as they are made: together they are the body."""
+    revision = read_revision(view, request.revision)
+    view.pin(revision)
+    try:
+        reading = _Reading(view, request, revision)
+        for _ in reading.steps():
+            yield reading.take()
+        yield reading.take()
+    finally:
+        view.unpin(revision)
+
+
+class _Value:
+    """A record's value to sort by, of which only the beginning is held."""
+
+    __slots__ = ("_head", "_record", "_view")
+
+    def __init__(self, view: Readable, record: Record, form: bytes) -> None:
+        self._view = view
+        self._record = record
+        self._head = value_of(form)[:_HEAD_BYTES]
+
+    def _pair(self, other: _Value) -> tuple[bytes, bytes]:
+        """What decides between two: the beginnings, or the whole values where those are equal."""
+        if self._head != other._head or len(self._head) < _HEAD_BYTES:
+            return self._head, other._head
+        return self._whole(), other._whole()
+
+    def _whole(self) -> bytes:
+        return value_of(self._view.data_of(self._record, keep=False))
+
+    def __lt__(self, other: _Value) -> bool:
+        one, two = self._pair(other)
+        return one < two
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, _Value):
+            return NotImplemented
+        one, two = self._pair(other)
+        return one == two
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+class _Reading:
+    """One request at one revision. ``parts`` is complete when ``steps`` has ended."""
+
+    def __init__(self, view: Pageable, request: rpc.RangeRequest, revision: int) -> None:
+        self._view = view
+        self._request = request
+        self._revision = revision
+        self._limit = max(0, request.limit)
+        self._sorts = bool(request.sort_order or request.sort_target)
+        # Without order and bounds the limit comes first, and a sort target alone sorts what it leaves over.
+        self._limit_first = bool(self._limit) and not request.sort_order and not has_bounds(request)
+        self._count = 0
+        self._room = self._limit
+        self._values: dict[tuple[int, int], _Value] = {}  # by revision and place, when they are sorted by
+        self.parts: list[bytes] = []
+
+    def take(self) -> list[bytes]:
+        """The parts that were made since the last call."""
+        parts, self.parts = self.parts, []
+        return parts
+
+    def steps(self) -> Steps[None]:
+        more = yield from (self._sorted() if self._sorts else self._in_order())
+        self.parts.append(tail(self._count, more=more))
+
+    def _pages(self) -> Iterator[list[Record]]:
+        """The records of the range, page by page, and their count; no more than decide about a limit."""
+        view, start = self._view, self._request.key
+        end = range_end_of(start, self._request.range_end)
+        counted = self._limit_first and self._revision == view.revision and view.settled
+        if counted:
+            self._count = view.count(start, end, self._revision)
+        seen = 0
+        enough = self._limit + 1 if counted else 0
+        for records in select_in_pages(view, start, end, self._revision, enough):
+            seen += len(records)
+            if not counted:
+                self._count = seen
+            yield records
+            if counted and seen >= enough:
+                return
+
+    def _wanted(self, records: list[Record]) -> list[Record]:
+        request = self._request
+        if request.count_only:
+            return []
+        if has_bounds(request):
+            return [record for record in records if within_bounds(record, request)]
+        return records
+
+    def _in_order(self) -> Steps[bool]:
+        """Show records as they come; whether the limit cuts some off."""
+        more = False
+        for number, page in enumerate(self._pages()):
+            if number:
+                yield
+            records = self._wanted(page)
+            if self._limit:
+                more = more or len(records) > self._room
+                records = records[: self._room]
+                self._room -= len(records)
+            yield from self._show(iter(records))
+        return more
+
+    def _sorted(self) -> Steps[bool]:
+        """Gather all, sort, show; whether the limit cuts some off."""
+        request = self._request
+        descending = request.sort_order == rpc.RangeRequest.DESCEND
+        runs: list[list[Record]] = []
+        total = 0
+        for number, page in enumerate(self._pages()):
+            if number:
+                yield
+            records = self._wanted(page)
+            if self._limit_first:
+                records = records[: max(0, self._limit + 1 - total)]
+            total += len(records)
+            key = yield from self._sort_key(records)
+            runs.append(sorted(records, key=key, reverse=descending))
+        merged = merge(*runs, key=key, reverse=descending)
+        yield from self._show(islice(merged, self._limit) if self._limit else merged)
+        return bool(self._limit) and total > self._limit
+
+    def _sort_key(self, records: list[Record]) -> Steps[Callable[[Record], Any]]:
+        """What to sort by; for values, these records' are looked at."""
+        target = self._request.sort_target
+        if target != rpc.RangeRequest.VALUE:
+            return SORT_KEYS.get(target, SORT_KEYS[0])
+        places = self._values
+        for number, (found, forms) in enumerate(wire_forms_in_pages(self._view, records)):
+            if number:
+                yield
+            for record, form in zip(found, forms, strict=True):
+                places[record.mod_revision, record.sub] = _Value(self._view, record, form)
+        return lambda record: places[record.mod_revision, record.sub]
+
+    def _show(self, records: Iterator[Record]) -> Steps[None]:
+        """Add records to the answer, as many in one step as make about a page of bytes."""
+        begun = False
+        if self._request.keys_only:
+            while page := list(islice(records, PAGE_KEYS)):
+                if begun:
+                    yield
+                begun = True
+                self.parts.append(shown_field(map(without_value, page)))
+            return
+        for _, forms in wire_forms_in_pages(self._view, records):
+            if begun:
+                yield
+            begun = True
+            if len(forms) > FIRST_BATCH:
+                self.parts.append(shown_field(forms))
+            else:  # large ones, which are not copied
+                for form in forms:
+                    self.parts += (shown_head(len(form)), form)

@@ -1,0 +1,125 @@
+"""The whole state of a machine as bytes, and back: for comparing machines, and for keeping them in memory."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import msgspec
+
+from .alarms import Alarm
+from .apply_version import INITIAL, ApplyVersion, check_supported
+from .auth.store import AuthStore, Row
+from .errors import Corruption
+from .lease.lessor import Lease, Lessor
+from .members import Members, MemberView
+from .mvcc.record import Record
+from .mvcc.store import Store
+from .statemachine.registry import Machines
+from .v2.store import Dump, V2Store
+from .versions import Versions
+
+__all__ = ["pack", "unpack_into"]
+
+
+class Whole(Protocol):
+    """What has a state that is packed here: ``core.machine.Machine``."""
+
+    applied_index: int
+    applied_term: int
+    store: Store
+    lessor: Lessor
+    alarms: tuple[Alarm, ...]
+    members: Members
+    auth: AuthStore
+    versions: Versions
+    apply_version: ApplyVersion
+    v2: V2Store
+    custom: Machines
+
+
+class _Whole(msgspec.Struct, array_like=True):
+    """Fields may only be appended."""
+
+    applied_index: int
+    applied_term: int
+    revision: int
+    compacted: int
+    records: list[Record]
+    leases: list[Lease]
+    alarms: list[Alarm]
+    cluster_version: str
+    members: list[MemberView]
+    removed: list[int]
+    auth: list[Row]
+    downgrade: str = ""
+    v2: Dump = msgspec.field(default_factory=Dump)
+    custom: list[tuple[str, bytes, bytes]] = []
+    apply_version: int = INITIAL
+
+
+def pack(machine: Whole) -> bytes:
+    """The whole state as msgpack; equal states give equal bytes."""
+    leases = [
+        Lease(lease.id, lease.ttl, lease.remaining, dict.fromkeys(sorted(lease.keys)))
+        for lease in sorted(machine.lessor, key=lambda lease: lease.id)
+    ]
+    store = machine.store
+    whole = _Whole(
+        machine.applied_index,
+        machine.applied_term,
+        store.revision,
+        store.compacted,
+        _records(store),
+        leases,
+        list(machine.alarms),
+        machine.versions.cluster,
+        *machine.members.dump(),
+        machine.auth.rows(),
+        machine.versions.downgrade,
+        machine.v2.dump(),
+        machine.custom.rows(),
+        machine.apply_version.active,
+    )
+    return msgspec.msgpack.encode(whole)
+
+
+def _records(store: Store) -> list[Record]:
+    """All records, with their wire forms."""
+    records = list(store.records())
+    return [
+        record if record.data is data else msgspec.structs.replace(record, data=data)
+        for record, data in zip(records, store.data_of_all(records), strict=True)
+    ]
+
+
+def unpack_into(machine: Whole, data: bytes) -> None:
+    """Make an empty machine the one that ``pack`` was given.
+
+    Raises:
+        Corruption: these bytes are no whole state.
+        CannotApply: this build does not support the state's apply version.
+    """
+    try:
+        whole = msgspec.msgpack.decode(data, type=_Whole)
+    except msgspec.MsgspecError as error:
+        raise Corruption(f"the snapshot cannot be decoded: {error}") from error
+    check_supported(whole.apply_version, "the snapshot")
+    machine.apply_version.active = whole.apply_version
+    machine.applied_index, machine.applied_term = whole.applied_index, whole.applied_term
+    machine.store.load(whole.revision, whole.compacted, whole.records)
+    for lease in whole.leases:
+        machine.lessor.grant(lease.id, lease.ttl)
+        machine.lessor.checkpoint(lease.id, lease.remaining)
+        for key in lease.keys:
+            machine.lessor.attach(lease.id, key)
+    machine.alarms = tuple(whole.alarms)
+    machine.versions.cluster, machine.versions.downgrade = whole.cluster_version, whole.downgrade
+    machine.members.load(whole.members, whole.removed)
+    load_auth = machine.auth.loaders()
+    for bucket, key, value in whole.auth:
+        load_auth[bucket](key, value)
+    machine.v2.restore(whole.v2)
+    load_custom = machine.custom.loaders()
+    for bucket, key, value in whole.custom:
+        load_custom[bucket](key, value)
+    machine.custom.loaded()

@@ -1,0 +1,63 @@
+"""Callers of ``counter.Counter`` as an application has them: tasks that call, and call again when answered.
+
+    python -m tercet.jepsen_like.bench.counter_clients ENDPOINT CONNECTIONS CALLERS CALLS
+
+Writes how many calls a second were answered, and the CPU time of this process for each, in microseconds.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+
+import trio
+
+import tercet
+from tercet.net.client.client import Database
+
+from .counter import Counter
+
+__all__ = ["main"]
+
+
+async def _call(db: Database, left: Iterator[int]) -> None:
+    for _ in left:
+        await db.call(Counter.add, 1)
+
+
+async def _measure(endpoint: str, connections: int, callers: int, calls: int) -> None:
+    async with trio.open_nursery() as clients:
+        ready: list[Database] = []
+        all_ready = trio.Event()
+
+        async def connect() -> None:
+            async with tercet.connect(endpoint) as db:
+                await db.call(Counter.read)
+                ready.append(db)
+                if len(ready) == connections:
+                    all_ready.set()
+                await trio.sleep_forever()
+
+        for _ in range(connections):
+            clients.start_soon(connect)
+        await all_ready.wait()
+        left = iter(range(calls))
+        began, used = time.perf_counter(), time.process_time()
+        async with trio.open_nursery() as tasks:
+            for db in ready:
+                for _ in range(callers):
+                    tasks.start_soon(_call, db, left)
+        took, used = time.perf_counter() - began, time.process_time() - used
+        print(calls / took, used / calls * 1e6, flush=True)
+        clients.cancel_scope.cancel()
+
+
+def main() -> None:
+    """Make all calls."""
+    endpoint, connections, callers, calls = sys.argv[1:]
+    trio.run(_measure, endpoint, int(connections), int(callers), int(calls))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,96 @@
+"""Clients that wait for one key of API 2, each on a connection of its own, as every client of it does.
+
+The time of a put runs until the last of them has its event and the end of its answer; then all ask again.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from tercet.net.real.fd_limit import raise_open_files_limit
+from tercet.net.real.world import real_world
+from tercet.net.world import Connection
+
+from .targets import Target, TargetFailed
+from .watch_lease_scale import Figure
+
+__all__ = ["waiter_figures"]
+
+_EVENTS: Final = 10
+_PATIENCE_SECONDS: Final = 60.0
+_HEAD_END: Final = b"\r\n\r\n"
+_BODY_END: Final = b"\r\n0\r\n\r\n"
+_WAIT: Final = b"GET /v2/keys/awaited?wait=true HTTP/1.1\r\nHost: localhost\r\n\r\n"
+_PUT: Final = (
+    b"PUT /v2/keys/awaited HTTP/1.1\r\nHost: localhost\r\n"
+    b"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: 7\r\n\r\nvalue=x"
+)
+
+
+def waiter_figures(
+    name: str, waiters: int, folder: Path, progress: Callable[[str], None]
+) -> Iterator[Figure]:
+    """So many waiting clients of one member.
+
+    Raises:
+        TargetFailed: it died, or ended an answer too early.
+    """
+    raise_open_files_limit()
+    with Target(name, 1, folder, ("--enable-v2",)) as target:
+        progress(f"{name}: {waiters:,} waiting clients of API 2")
+        cpu = target.cpu_seconds()
+        delays = trio.run(_wait_and_put, target, waiters)
+        what = f"{waiters:,} waiting clients of API 2"
+        yield f"{what}: a put until the last has it, median", "ms", statistics.median(delays) * 1e3
+        spent = target.cpu_seconds() - cpu
+        yield f"{what}: CPU of a request and its event", "µs", spent / (_EVENTS * waiters) * 1e6
+
+
+async def _wait_and_put(target: Target, waiters: int) -> list[float]:
+    """How long each event took to reach everybody, in seconds."""
+    world = real_world("crowd", log_level="fatal", environment={})
+    delays = []
+    connections = [await world.net.connect("127.0.0.1", target.leader_port) for _ in range(waiters + 1)]
+    putting, *waiting = connections
+    with trio.fail_after(_PATIENCE_SECONDS):
+        for _ in range(_EVENTS):
+            await _everybody(waiting, _ask)
+            began = time.monotonic()
+            await putting.send_all(_PUT)
+            await _everybody(waiting, _told)
+            delays.append(time.monotonic() - began)
+            await putting.receive(65536)
+    for connection in connections:
+        connection.close()
+    return delays
+
+
+async def _everybody(connections: list[Connection], act: Callable[[Connection], object]) -> None:
+    async with trio.open_nursery() as nursery:
+        for connection in connections:
+            nursery.start_soon(act, connection)  # type: ignore[arg-type]
+
+
+async def _ask(connection: Connection) -> None:
+    """Begin to wait; the head of the answer comes at once."""
+    await connection.send_all(_WAIT)
+    await _until(connection, _HEAD_END)
+
+
+async def _told(connection: Connection) -> None:
+    await _until(connection, _BODY_END)
+
+
+async def _until(connection: Connection, end: bytes) -> None:
+    data = b""
+    while not data.endswith(end):
+        more = await connection.receive(65536)
+        if not more:
+            raise TargetFailed("an answer ended before its event")
+        data += more

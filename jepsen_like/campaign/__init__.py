@@ -1,0 +1,1 @@
+"""Fault-injection campaigns: plans, scenarios, parallel execution, shrinking and stored runs."""

@@ -1,0 +1,148 @@
+"""Plans carried out on other machines, by the workers of a Dask cluster.
+
+Each worker hands its jobs to processes of its own (``pool.Process``), as this machine does: a simulated
+world wants a process for itself, with a known hash seed. One task is one run, so a lost worker costs the runs
+that it had begun; Dask gives them to others. Nothing is written there: what is to be kept comes home with the
+outcome.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from .pool import NoWorkers
+from .worker import Done, Job, broken, sources_digest
+
+if TYPE_CHECKING:
+    import distributed
+
+__all__ = ["DaskPool"]
+
+_PATIENCE_SECONDS: Final = 30.0  # for the scheduler
+_NO_WORKER_SECONDS: Final = 300.0  # then a campaign ends
+
+
+def _task() -> Callable[[bytes, int], tuple[str, bytes | str]]:
+    """What a worker is sent: who does the job, and a ``Done``, or why not.
+
+    A local function, since only these travel as code. A name that a worker cannot import, because it has no
+    Tercet or another one, would end the worker.
+    """
+
+    def there(question: bytes, hash_seed: int) -> tuple[str, bytes | str]:
+        from distributed import get_worker
+
+        name = get_worker().address
+        try:
+            from tercet.jepsen_like.campaign.pool import serve
+        except ImportError as error:
+            return name, f"has no Tercet that can do this ({error}): install the same as here"
+        return name, serve(question, hash_seed)
+
+    return there
+
+
+class DaskPool:
+    """All workers of the cluster whose scheduler is at ``address``.
+
+    ``tell`` gets a sentence for each worker that cannot be used.
+
+    Raises:
+        NoWorkers: ``distributed`` is not installed, or nobody answers there.
+    """
+
+    def __init__(self, address: str, hash_seed: int = 0, tell: Callable[[str], None] = print) -> None:
+        try:
+            import distributed
+        except ImportError as error:
+            raise NoWorkers("--on needs Dask: pip install 'tercet[dask]'") from error
+        try:
+            self._client = distributed.Client(address, timeout=_PATIENCE_SECONDS, set_as_default=False)
+        except (OSError, ValueError) as error:
+            raise NoWorkers(f"no Dask scheduler answers at {address}: {error}") from error
+        self._address, self._hash_seed, self._tell = address, hash_seed, tell
+        self._under_way: set[distributed.Future[tuple[str, bytes | str]]] = set()
+        self._refused: set[str] = set()  # workers that cannot do it
+        self._seen = time.monotonic()  # when there was a worker
+
+    def __enter__(self) -> DaskPool:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._client.cancel(list(self._under_way))
+        self._client.close()
+
+    @property
+    def places(self) -> int:
+        """Jobs that are done at the same time, now.
+
+        Raises:
+            NoWorkers: there has been no worker for minutes, or none that can be used.
+        """
+        workers = self._client.nthreads()
+        usable = {worker: threads for worker, threads in workers.items() if worker not in self._refused}
+        if workers and not usable:
+            raise NoWorkers(f"no worker of {self._address} can be used")
+        if usable:
+            self._seen = time.monotonic()
+        elif time.monotonic() - self._seen > _NO_WORKER_SECONDS:
+            raise NoWorkers(f"{self._address} has no workers: start some with: dask worker {self._address}")
+        return sum(usable.values())
+
+    def submit(self, job: Job) -> Future[Done]:
+        """Have some worker do a job."""
+        answer = Future[Done]()
+        own = Path(job.plan.profile)
+        text = own.read_text(encoding="utf-8") if own.suffix == ".py" else None
+        self._send(msgspec.structs.replace(job, sources=sources_digest(), workload=text), answer)
+        return answer
+
+    def _send(self, job: Job, answer: Future[Done]) -> None:
+        usable = None
+        if self._refused:
+            usable = [worker for worker in self._client.nthreads() if worker not in self._refused]
+        task = self._client.submit(
+            _task(),
+            msgspec.json.encode(job),
+            self._hash_seed,
+            pure=False,  # a seed may be run twice
+            workers=usable or None,
+            allow_other_workers=bool(usable),  # when those have gone and others come
+        )
+        self._under_way.add(task)  # Dask forgets what nobody holds
+        task.add_done_callback(partial(self._arrived, job, answer))
+
+    def _arrived(
+        self, job: Job, answer: Future[Done], task: distributed.Future[tuple[str, bytes | str]]
+    ) -> None:
+        """In a thread of the client's: hand on what came of a job, or give it to another worker."""
+        from distributed import KilledWorker
+
+        self._under_way.discard(task)
+        try:
+            worker, found = task.result()
+            done = Done(refused=found) if isinstance(found, str) else msgspec.json.decode(found, type=Done)
+            if done.refused:
+                self._refuse(worker, done.refused)
+                self._send(job, answer)
+            else:
+                answer.set_result(done)
+        except KilledWorker as error:
+            answer.set_result(Done(broken(job.plan, str(error))))
+        except BaseException as error:
+            answer.set_exception(error)
+
+    def _refuse(self, worker: str, reason: str) -> None:
+        if worker not in self._refused:
+            self._refused.add(worker)
+            self._tell(f"{worker} is left out: it {reason}")

@@ -1,0 +1,180 @@
+"""Which lines of ``core`` and ``net`` no run of a campaign has executed.
+
+coverage.py's tracer follows every run of a worker; each outcome carries the lines that were new to that
+worker. What is told at the end are lines inside functions: the others run when a module is loaded. Folders
+that no simulated member uses are left out (``OUTSIDE``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import groupby
+from pathlib import Path
+from types import CodeType, TracebackType
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+import tercet
+
+if TYPE_CHECKING:
+    import coverage
+
+__all__ = ["OUTSIDE", "LineTracer", "Unvisited", "as_text", "find_unvisited", "write_unvisited"]
+
+OUTSIDE: Final = (
+    "core/etcd/", "core/wire/proto/", "net/cli/ctl/", "net/cli/server/", "net/cli/cluster/", "net/process.py",
+    "net/proxies/", "net/real/", "net/tls/",
+)  # fmt: skip
+_SHOWN: Final = 15  # files of the short table
+_OPTIMIZED: Final = 1  # of ``co_flags``: a function, not a class or a module
+
+
+def _root() -> Path:
+    """The folder that ``core`` and ``net`` are really in."""
+    return (Path(tercet.__file__).parent / "core").resolve().parent
+
+
+class LineTracer:
+    """Follows what runs inside ``with``, as often as it is entered; there may be one in a process.
+
+    Raises:
+        ValueError: coverage.py is missing.
+    """
+
+    def __init__(self) -> None:
+        try:
+            import coverage
+        except ImportError:
+            raise ValueError(
+                "lines are followed by coverage.py, which is missing: pip install 'coverage>=7.6'"
+            ) from None
+        self._root = _root()
+        include = [f"{self._root / part}/*" for part in ("core", "net")]
+        self._coverage: coverage.Coverage = coverage.Coverage(data_file=None, include=include)
+        self._told: dict[str, set[int]] = {}
+
+    def __enter__(self) -> LineTracer:
+        self._coverage.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._coverage.stop()
+
+    def news(self) -> dict[str, list[int]]:
+        """The lines that were never told before, by file, such as ``core/machine.py``."""
+        data, found = self._coverage.get_data(), {}
+        for path in sorted(data.measured_files()):
+            name = Path(path).relative_to(self._root).as_posix()
+            told = self._told.setdefault(name, set())
+            new = set(data.lines(path) or ()) - told
+            if new:
+                told |= new
+                found[name] = sorted(new)
+        return found
+
+
+class Told(Protocol):
+    """The outcome of a run."""
+
+    @property
+    def lines(self) -> dict[str, list[int]]: ...
+
+
+class Unvisited(NamedTuple):
+    """What no run has executed of one file; lines of functions that were never entered are not repeated."""
+
+    path: str
+    functions: list[str]  # name and line
+    lines: list[int]
+    total: int  # lines inside the file's functions
+
+
+def find_unvisited(seen: Mapping[str, Iterable[int]]) -> list[Unvisited]:
+    """Compare with the sources; the files with most functions never entered come first."""
+    root, found = _root(), []
+    for path in sorted([*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")]):
+        name = path.relative_to(root).as_posix()
+        if name.startswith(OUTSIDE):
+            continue
+        known = set(seen.get(name, ()))
+        row = Unvisited(name, [], [], 0)
+        total = 0
+        for function, first, lines in _functions(compile(path.read_bytes(), name, "exec"), ""):
+            total += len(lines)
+            if known.isdisjoint(lines):
+                row.functions.append(f"{function}:{first}")
+            else:
+                row.lines.extend(sorted(lines - known))
+        if row.functions or row.lines:
+            found.append(row._replace(total=total))
+    return sorted(found, key=lambda row: (-len(row.functions), -len(row.lines), row.path))
+
+
+def _functions(code: CodeType, prefix: str) -> Iterator[tuple[str, int, set[int]]]:
+    """Every function inside: its name, its first line, and the lines of its body."""
+    for inner in code.co_consts:
+        if not isinstance(inner, CodeType) or inner.co_name.startswith("<"):
+            continue
+        name = prefix + inner.co_name
+        lines = _lines(inner)
+        if inner.co_flags & _OPTIMIZED and lines and not _is_blank(inner, lines):
+            yield name, inner.co_firstlineno, lines
+        yield from _functions(inner, f"{name}.")
+
+
+def _lines(code: CodeType) -> set[int]:
+    """The lines of a function's body, with those of comprehensions and lambdas in it."""
+    lines = {line for _, _, line in code.co_lines() if line and line != code.co_firstlineno}
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType) and inner.co_name.startswith("<"):
+            lines |= _lines(inner)
+    return lines
+
+
+def _is_blank(code: CodeType, lines: set[int]) -> bool:
+    """Nothing but words or dots: a part of a protocol."""
+    return len(lines) == 1 and not code.co_names and all(
+        constant is None or isinstance(constant, str) for constant in code.co_consts
+    )  # fmt: skip
+
+
+def write_unvisited(outcomes: Iterable[Told], path: Path) -> list[str]:
+    """Write all that no run has executed to a file; the short form to be printed."""
+    seen: dict[str, set[int]] = {}
+    for outcome in outcomes:
+        for name, lines in outcome.lines.items():
+            seen.setdefault(name, set()).update(lines)
+    rows = find_unvisited(seen)
+    path.write_text(as_text(rows))
+    return _as_table(rows, path)
+
+
+def _ranges(lines: Iterable[int]) -> str:
+    groups = groupby(enumerate(sorted(lines)), key=lambda pair: pair[1] - pair[0])
+    runs = [[line for _, line in group] for _, group in groups]
+    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+
+
+def as_text(rows: Iterable[Unvisited]) -> str:
+    """All of it: by file the functions never entered, then single lines."""
+    parts = []
+    for row in rows:
+        part = row.path
+        if row.functions:
+            part += f"\n  never entered: {', '.join(row.functions)}"
+        if row.lines:
+            part += f"\n  never executed: {_ranges(row.lines)}"
+        parts.append(part)
+    return "\n\n".join(parts) + "\n"
+
+
+def _as_table(rows: list[Unvisited], where: Path) -> list[str]:
+    """The short form; ``where`` has the long one."""
+    functions, lines = sum(len(row.functions) for row in rows), sum(len(row.lines) for row in rows)
+    return [
+        f"no run has entered {functions} functions of core and net, nor executed {lines} lines of others; "
+        f"all are in {where}",
+        f"{'functions':>9}{'lines':>7}",
+        *(f"{len(row.functions):>9}{len(row.lines):>7}  {row.path}" for row in rows[:_SHOWN]),
+    ]

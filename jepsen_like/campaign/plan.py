@@ -1,0 +1,280 @@
+"""One run of a campaign: a plan, carried out in a simulated world, and judged.
+
+A ``Plan`` is all that a run depends on; ``carry_out`` is a function of it. The verdict joins everything that
+may be wrong: the history (etcd's revisions, watches), Raft's invariants at every step, members that ended
+with an exception, a cluster that does not serve after healing, members that do not hold the same data.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+
+import msgspec
+
+from tercet.core.suggest import no_such
+from tercet.core.trace import TraceEncoder
+from tercet.sim.cluster import member_names
+from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import Schedule, draw_schedule, kinds_named
+from tercet.sim.faults.client_faults import draw_client_faults, hits_members
+from tercet.sim.faults.knobs import draw_sizes
+from tercet.sim.run import Result, run_simulation
+
+from ..checkers.dispatch import check_history
+from ..checkers.kubernetes import as_etcd_tells
+from ..checkers.verdict import Limits, Status, Verdict
+from ..checkers.watch import without_progress
+from ..history.format import History
+from ..mutations import resolve_mutation
+from ..workloads.features.registry import GUESTS, draw_guests, faults_for, sizes_for
+from ..workloads.kv import PROFILES, Workload, is_limited
+from ..workloads.user import OwnWorkload, own_faults
+from .scenarios import draw_in_turn, draw_motifs, draw_suited, motifs_named
+
+__all__ = [
+    "Outcome", "Plan", "Record", "carry_out", "conclude", "mutation_named", "workload_for", "written_out",
+]  # fmt: skip
+
+_CHECK_SECONDS = 30.0
+_CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
+_DRILLS = 0.25  # the share of runs that end with ``sim.faults.divergence.alarm_drill``
+_OLD_API = 0.08  # so many runs speak API 2
+_CALM = 0.25  # so many have no faults but those in turn
+_WRONG_DATES = ("clock-skew", "clock-jump", "clock-strobe")
+_GENTLE = ("move-leader", "compact", "defragment", "chunks")
+#: What a new leader may give a lease anew: the time since the last checkpoint (an interval, a sweep, a
+#: commit), rounded up to seconds, and an election timeout.
+_HANDOVER_SECONDS = 3.5
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """What a run is: everything it depends on besides the code.
+
+    ``schedule`` None: drawn from the seed, out of the kinds that ``faults`` names; "motifs" or
+    "motifs:NAME": sequences of faults that bugs are known to need; "all": now and then such a motif, else
+    anything. ``profile`` "", ``clients`` 0 and ``pause_ms`` 0: drawn from the seed, too; a ``profile``
+    that ends in .py is a file (``workloads.own``). ``guests`` None: drawn when the profile is, else none.
+    ``mutation`` names a planted bug, "" for none.
+    """
+
+    seed: int
+    nodes: int = 3
+    seconds: float = 8.0
+    clients: int = 0
+    profile: str = ""
+    guests: tuple[str, ...] | None = None  # what else is used, see ``workloads.guests``
+    pause_ms: int = 0  # the longest pause of a client between two calls
+    faults: str = "all"
+    schedule: Schedule | None = None
+    sizes: dict[str, int] | None = None  # what is small (``sim.faults.knobs``); None: drawn from the seed
+    mutation: str = ""
+    against: str = ""  # a command that takes etcd's flags: real processes, see ``real.against``
+    endpoints: tuple[str, ...] = ()  # URLs of a cluster that somebody else runs, see ``real.observe``
+    ignore_progress: bool = False  # what watches are told of their progress counts for nothing
+
+    @property
+    def is_real(self) -> bool:
+        """Its members are processes: they never do quite the same again, and seconds are real."""
+        return bool(self.against or self.endpoints)
+
+
+class Outcome(msgspec.Struct, kw_only=True):
+    """What came of a plan; one line of ``tercet campaign run --json``."""
+
+    seed: int
+    digest: str
+    verdict: Status
+    checker: str = ""
+    reason: str = ""
+    virtual_seconds: float
+    cpu_seconds: float
+    check_seconds: float
+    faults_fired: dict[str, int]
+    points: dict[
+        str, int
+    ] = {}  # how often the members came by each of ``sim.checkers.coverage_marks.LANDMARKS``
+    lines: dict[str, list[int]] = {}  # that its process had not executed before, if they were followed
+    operations: int
+    unknown_operations: int
+    problems: list[str]
+    plan: Plan  # with everything written out that was drawn, the schedule too
+    version: str = ""  # of real members, as they say
+
+
+class Record(msgspec.Struct, frozen=True):
+    """The parts of a run that are too large for a line."""
+
+    history: History
+    verdict: Verdict
+    result: Result
+
+
+def mutation_named(name: str) -> Callable[[], AbstractContextManager[object]]:
+    """The planted bug's switch; ``ValueError`` names those there are. "" is none."""
+    if not name:
+        return nullcontext
+    return resolve_mutation(name).apply
+
+
+def carry_out(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[Outcome, Record]:
+    """Run and judge one plan. The same plan gives the same digest, verdict and history, anywhere.
+
+    ``trace`` gets the bytes of a trace of all members as they come, at the end what is wrong with the run; it
+    changes nothing else.
+    """
+    plan = written_out(plan)
+    workload = workload_for(plan)
+    with mutation_named(plan.mutation)():
+        result = run_simulation(
+            plan.seed,
+            workload,
+            nodes=plan.nodes,
+            seconds=plan.seconds,
+            clients=plan.clients,
+            schedule=plan.schedule,
+            trace=trace,
+            options={"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options},
+            upgrade=workload.upgrade,
+            sizes=plan.sizes,
+            drill=stream(plan.seed, "campaign/drill").random() < _DRILLS,
+        )
+    outcome, record = conclude(plan, workload, result)
+    if trace is not None and outcome.verdict != "valid":
+        end = round(result.virtual_seconds * 1e9)
+        trace(TraceEncoder().note(end, "verdict", f"{outcome.verdict} ({outcome.checker}): {outcome.reason}"))
+    return outcome, record
+
+
+def conclude(plan: Plan, workload: Workload | OwnWorkload, result: Result) -> tuple[Outcome, Record]:
+    """Judge what came of a run, in whichever world it was."""
+    workload.recorder.compacting(result.compactions)
+    if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.schedule or ()):
+        workload.recorder.led(result.offices, _HANDOVER_SECONDS)
+    history = workload.history()
+    if is_limited(plan.profile):
+        history = as_etcd_tells(history)
+    if plan.ignore_progress:
+        history = without_progress(history)
+    started = time.process_time()
+    verdict = check_history(history, limits=Limits(seconds=_CHECK_SECONDS, clock=time.process_time))
+    spent = time.process_time() - started
+    status, checker, reason = _judge(verdict, result)
+    outcome = Outcome(
+        seed=plan.seed,
+        digest=result.digest,
+        verdict=status,
+        checker=checker,
+        reason=reason,
+        virtual_seconds=round(result.virtual_seconds, 3),
+        cpu_seconds=round(result.cpu_seconds, 3),
+        check_seconds=round(spent, 3),
+        faults_fired=result.faults_fired,
+        points=result.points,
+        operations=result.operations,
+        unknown_operations=sum(1 for o in history.operations if o.outcome == "info"),
+        problems=result.problems,
+        plan=plan,
+    )
+    return outcome, Record(history, verdict, result)
+
+
+def workload_for(plan: Plan) -> Workload | OwnWorkload:
+    """The clients of a plan that is written out."""
+    if plan.profile.endswith(".py"):
+        return OwnWorkload(plan.seed, plan.profile, plan.pause_ms)
+    profile = msgspec.structs.replace(PROFILES[plan.profile], pause_ms=plan.pause_ms)
+    dated = profile.v2 or any(GUESTS[name].dated for name in plan.guests or ())
+    fast_clocks = _fast_clocks(plan.schedule or (), dated=dated)
+    return Workload(plan.seed, profile, fast_clocks=fast_clocks, guests=plan.guests or ())
+
+
+def written_out(plan: Plan) -> Plan:
+    """The plan with everything it leaves to its seed drawn, so that parts of it can be changed alone."""
+    if plan.profile and plan.profile not in PROFILES and not plan.profile.endswith(".py"):
+        raise ValueError(no_such("workload", plan.profile, (*PROFILES, "your own FILE.py")))
+    draw = stream(plan.seed, "campaign")
+    special = [name for name, one in PROFILES.items() if one.machine or one.v2 or one.limited]
+    usual = [name for name in PROFILES if name not in special]  # as old seeds do
+    profile = draw.choice(usual)
+    if stream(plan.seed, "campaign/api").random() < _OLD_API:
+        profile = "v2"
+    clients = draw.randrange(3, 8)
+    pause_ms = draw.choice((500, 1000, 2000))
+    guests = plan.guests
+    if guests is None:
+        guests = () if plan.profile else draw_guests(stream(plan.seed, "campaign/guests"))
+    schedule = plan.schedule
+    if schedule is None:
+        nodes = member_names(plan.nodes)
+        if plan.faults.startswith("motifs"):
+            schedule = draw_motifs(plan.seed, nodes, plan.seconds, motifs_named(plan.faults))
+        elif plan.faults == "all" and draw.random() < 0.4:
+            schedule = draw_motifs(plan.seed, nodes, plan.seconds)
+        else:
+            schedule = draw_schedule(plan.seed, nodes, plan.seconds, kinds_named(plan.faults))
+        if plan.faults == "all":
+            motifs = PROFILES[plan.profile or profile].motifs if plan.profile[-3:] != ".py" else ()
+            suited = draw_suited(plan.seed, nodes, plan.seconds, motifs)
+            if suited or stream(plan.seed, "campaign/calm").random() < _CALM:
+                schedule = suited  # long stories come to their end only if little else happens
+            more = (
+                *draw_in_turn(plan.seed, nodes, plan.seconds),
+                *draw_client_faults(plan.seed, plan.clients or clients, plan.seconds),
+            )
+            schedule = faults_for(guests, tuple(sorted((*schedule, *more))), plan.seconds)
+        if plan.profile.endswith(".py") and plan.faults != "none":
+            own = own_faults(plan.profile, plan.seed, member_names(plan.nodes))
+            schedule = tuple(sorted((*schedule, *own)))
+    return msgspec.structs.replace(
+        plan,
+        profile=plan.profile or profile,
+        guests=guests,
+        clients=plan.clients or clients,
+        pause_ms=plan.pause_ms or pause_ms,
+        schedule=schedule,
+        sizes=sizes_for(guests, draw_sizes(plan.seed), plan.seed) if plan.sizes is None else plan.sizes,
+    )
+
+
+def _fast_clocks(schedule: Schedule, *, dated: bool) -> float:
+    """By how much of itself a member's clock may run fast under a schedule; 1 when it may leap.
+
+    ``dated``: wall clocks count, too. After a start or a snapshot, API 2's keys end by their dates.
+    """
+    own = [fault for fault in schedule if hits_members(fault)]
+    leaps = ("clock-leap", *(_WRONG_DATES if dated else ()))
+    if any(fault.kind in leaps for fault in own):
+        return 1.0
+    rates = [fault.amount for fault in own if fault.kind == "clock-rate"]
+    return max([0, *rates]) / 1_000_000
+
+
+def _is_gentle(schedule: Schedule) -> bool:
+    """Leaders change without an interval in which nobody counts leases or can note what is left of them."""
+    return all(fault.kind in _GENTLE for fault in schedule)
+
+
+def _judge(verdict: Verdict, result: Result) -> tuple[Status, str, str]:
+    """One verdict: a wrong history weighs most, then what the run itself noticed."""
+    if verdict.verdict == "invalid":
+        return "invalid", verdict.checker, "; ".join([verdict.reason, *result.problems])
+    if result.problems:
+        return "invalid", _family(result.problems[0]), "; ".join(result.problems)
+    if verdict.verdict == "unknown":
+        return "unknown", verdict.checker, verdict.reason
+    return "valid", "", ""
+
+
+def _family(problem: str) -> str:
+    """Which check a problem belongs to; shrinking keeps to it, so that one bug is not traded for another."""
+    if problem.startswith("invariant broken"):
+        return "invariants"
+    if problem.startswith("promise of"):
+        return "promises"
+    if " ended at " in problem:
+        return "crash"
+    if "data differ" in problem:
+        return "members"
+    return "liveness"

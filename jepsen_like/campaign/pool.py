@@ -1,0 +1,126 @@
+"""Processes of this machine that carry out plans, and are replaced when they die."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from types import TracebackType
+from typing import Final
+
+import msgspec
+
+from .worker import Done, Job, broken
+
+__all__ = ["NoWorkers", "Pool", "Process", "serve"]
+
+_LIVES: Final = 3  # processes that one job may take along
+_here = threading.local()
+_COMMAND: Final = (sys.executable, "-c", "from tercet.jepsen_like.campaign.worker import main; main()")
+
+
+class NoWorkers(Exception):
+    """Nobody can carry out plans; the text says why, and what to do."""
+
+
+class Process:
+    """A worker process with a hash seed of its own; it starts when there is something to do."""
+
+    def __init__(self, hash_seed: int) -> None:
+        self._environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
+        self._running: subprocess.Popen[bytes] | None = None
+        self._closed = False
+
+    def do(self, job: Job) -> Done:
+        """Have a job done, by a new process when one dies of it or had nothing to do for too long."""
+        question, status = msgspec.json.encode(job) + b"\n", 0
+        for _ in range(_LIVES):
+            if self._closed:
+                raise RuntimeError("the process is closed")
+            if answer := self._ask(question):
+                return msgspec.json.decode(answer, type=Done)
+            status = self._leave()
+        return Done(broken(job.plan, f"{_LIVES} processes died of this run, the last with status {status}"))
+
+    def _ask(self, question: bytes) -> bytes:
+        """Its answer, a whole line; nothing when it has gone."""
+        if self._running is None:
+            self._running = subprocess.Popen(
+                _COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=self._environment,
+                start_new_session=True,  # Ctrl-C is for us, who end it
+            )  # fmt: skip
+        assert self._running.stdin is not None and self._running.stdout is not None
+        try:
+            self._running.stdin.write(question)
+            self._running.stdin.flush()
+            answer = self._running.stdout.readline()
+        except OSError:
+            return b""
+        return answer if answer.endswith(b"\n") else b""
+
+    def _leave(self) -> int:
+        """Let it end, and say with what status it did."""
+        if self._running is None:
+            return 0
+        process, self._running = self._running, None
+        assert process.stdin is not None and process.stdout is not None
+        with suppress(OSError):  # a job it never read
+            process.stdin.close()
+        process.stdout.close()
+        return process.wait()
+
+    def kill(self) -> None:
+        """End it now, whatever it does; from any thread."""
+        self._closed = True
+        if (running := self._running) is not None:
+            running.kill()
+
+    def close(self) -> None:
+        """Let it end; nothing may be under way."""
+        self._closed = True
+        self._leave()
+
+
+def serve(question: bytes, hash_seed: int) -> bytes:
+    """Do a ``Job`` for another machine, in a process of the calling thread's; gives a ``Done``."""
+    processes: dict[int, Process] = _here.__dict__.setdefault("processes", {})
+    process = processes.setdefault(hash_seed, Process(hash_seed))
+    return msgspec.json.encode(process.do(msgspec.json.decode(question, type=Job)))
+
+
+class Pool:
+    """``places`` worker processes, each with the same hash seed."""
+
+    def __init__(self, places: int, hash_seed: int = 0) -> None:
+        self.places = places  # jobs that are done at the same time
+        self._threads = ThreadPoolExecutor(places, thread_name_prefix="campaign")
+        self._local = threading.local()
+        self._hash_seed = hash_seed
+        self._processes: list[Process] = []
+
+    def __enter__(self) -> Pool:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is not None:  # what runs now is not wanted any more
+            for process in self._processes:
+                process.kill()
+        self._threads.shutdown(cancel_futures=True)
+        for process in self._processes:
+            process.close()
+
+    def submit(self, job: Job) -> Future[Done]:
+        """Have a process do a job."""
+        return self._threads.submit(self._do, job)
+
+    def _do(self, job: Job) -> Done:
+        process: Process | None = getattr(self._local, "process", None)
+        if process is None:
+            process = self._local.process = Process(self._hash_seed)
+            self._processes.append(process)
+        return process.do(job)

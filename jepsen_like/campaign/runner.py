@@ -1,0 +1,230 @@
+"""Campaigns: many seeds, each a run in a simulated world; failures are confirmed, kept and shrunk.
+
+A failing seed is run a second time before it is reported, in the same way; unless both digests are equal
+what failed is determinism. With ``twice`` every seed runs under two different hash seeds and the digests are
+compared, failing or not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, TypeAlias
+
+import msgspec
+
+from .dask_pool import DaskPool
+from .guided import Steering
+from .plan import Outcome, Plan, carry_out
+from .pool import NoWorkers, Pool
+from .shrink import Shrunk, shrink_plan
+from .store import write_files
+from .worker import Done, Job
+
+__all__ = ["Onlooker", "Summary", "can_shrink", "confirm", "run_campaign", "shrink_run"]
+
+_OTHER_HASH_SEED: Final = 20_011
+_GLANCE_SECONDS: Final = 1.0  # the onlooker is told at least so often
+
+
+class Onlooker:
+    """Is told what a campaign does; this one does not care."""
+
+    def see(self, running: Sequence[int], places: int) -> None:
+        """These seeds run now, or nearly; there are places for so many."""
+
+    def hear(self, sentence: str) -> None:
+        """Something that its user should know; from any thread."""
+
+
+class Summary(msgspec.Struct, kw_only=True):
+    """What a campaign came to. ``mismatches`` counts seeds whose digests differed between runs."""
+
+    runs: int = 0
+    valid: int = 0
+    invalid: int = 0
+    unknown: int = 0
+    mismatches: int = 0
+    real: bool = False  # members are processes: ``virtual_seconds`` are real ones, and there are no digests
+    operations: int = 0
+    virtual_seconds: float = 0.0
+    cpu_seconds: float = 0.0
+    faults_fired: dict[str, int] = msgspec.field(default_factory=dict)
+    guests: dict[str, int] = msgspec.field(default_factory=dict)  # in how many runs each took part
+    #: Of each landmark that somebody came by (``sim.checkers.coverage_marks``): in how many runs, and how
+    #: often.
+    reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
+    failing: list[int] = msgspec.field(default_factory=list)
+
+    def add(self, outcome: Outcome) -> None:
+        """Count one seed."""
+        self.runs += 1
+        setattr(self, outcome.verdict, getattr(self, outcome.verdict) + 1)
+        if outcome.checker == "determinism":
+            self.mismatches += 1
+        if outcome.verdict != "valid":
+            self.failing.append(outcome.seed)
+        self.real = self.real or outcome.plan.is_real
+        self.operations += outcome.operations
+        self.virtual_seconds += outcome.virtual_seconds
+        self.cpu_seconds += outcome.cpu_seconds + outcome.check_seconds
+        for kind, count in outcome.faults_fired.items():
+            self.faults_fired[kind] = self.faults_fired.get(kind, 0) + count
+        for name in outcome.plan.guests or ():
+            self.guests[name] = self.guests.get(name, 0) + 1
+        for name, count in outcome.points.items():
+            runs, times = self.reached.get(name, (0, 0))
+            self.reached[name] = (runs + 1, times + count)
+
+    @property
+    def verdict(self) -> str:
+        """Of the whole campaign."""
+        if self.invalid:
+            return "invalid"
+        return "unknown" if self.unknown or not self.runs else "valid"
+
+
+def run_campaign(
+    plans: Iterable[Plan],
+    *,
+    jobs: int = 1,
+    on: str = "",
+    folder: Path | None = None,
+    twice: bool = False,
+    lines: bool = False,
+    onlooker: Onlooker | None = None,
+) -> Generator[Outcome, None, None]:
+    """Carry out plans in ``jobs`` processes; outcomes in the order of completion.
+
+    Args:
+        plans: a ``Steering`` is told what came of them.
+        on: address of a Dask scheduler, whose workers do it instead of processes of this machine; "": none.
+        folder: where failing runs are kept, and one line for every outcome; None: nowhere.
+        twice: run each plan under a second hash seed and compare.
+        lines: have each outcome tell what was executed for the first time; takes three times as long.
+        onlooker: is told what goes on.
+
+    Raises:
+        NoWorkers: there are none at ``on``, or none that can be used; what was done before is kept.
+    """
+    onlooker, stack = onlooker or Onlooker(), ExitStack()
+
+    def hire(hash_seed: int) -> _Pool:
+        if on:
+            return stack.enter_context(DaskPool(on, hash_seed, onlooker.hear))
+        return stack.enter_context(Pool(jobs, hash_seed))
+
+    with stack:
+        pool = hire(0)
+        other = hire(_OTHER_HASH_SEED) if twice else None
+        kept = None
+        if folder is not None:
+            folder.mkdir(parents=True, exist_ok=True)
+            kept = stack.enter_context((folder / "campaign.jsonl").open("wb"))
+        for first, second in _run_all(plans, pool, other, lines, onlooker):
+            outcome = first if second is None else _compared(first, second)
+            if outcome.verdict != "valid" and outcome.checker not in ("determinism", "harness"):
+                outcome = confirm(outcome, pool, folder)
+            if kept is not None:
+                kept.write(msgspec.json.encode(outcome) + b"\n")
+                kept.flush()
+            yield outcome
+
+
+_Pool: TypeAlias = Pool | DaskPool
+_Pending = dict["Future[Done]", tuple[int, int, int]]
+
+
+def _run_all(
+    plans: Iterable[Plan], pool: _Pool, other: _Pool | None, lines: bool, onlooker: Onlooker
+) -> Iterator[tuple[Outcome, Outcome | None]]:
+    """Keep the pools busy without queueing a million plans."""
+    source = iter(plans)
+    pending: _Pending = {}
+    halves: dict[int, list[Outcome | None]] = {}
+    number = 0
+    exhausted = False
+    steering = plans if isinstance(plans, Steering) else None
+    while True:
+        places = pool.places
+        while not exhausted and len(pending) < 3 * max(1, places) and not (steering and steering.waits):
+            plan = next(source, None)
+            if plan is None:
+                exhausted = True
+                break
+            pending[pool.submit(Job(plan, lines=lines))] = (number, 0, plan.seed)
+            if other is not None:
+                pending[other.submit(Job(plan))] = (number, 1, plan.seed)
+            halves[number] = [None, None]
+            number += 1
+        if not pending:
+            return
+        onlooker.see([seed for _, half, seed in pending.values() if not half][:places], places)
+        done, _ = wait(pending, _GLANCE_SECONDS, return_when=FIRST_COMPLETED)
+        for future in sorted(done, key=pending.__getitem__):
+            which, half, _ = pending.pop(future)
+            halves[which][half] = _outcome(future)
+            first, second = halves[which]
+            if first is not None and (second is not None or other is None):
+                del halves[which]
+                if steering is not None:
+                    steering.done(which, first)
+                yield first, second
+
+
+def _outcome(future: Future[Done]) -> Outcome:
+    done = future.result()
+    if done.outcome is None:
+        raise NoWorkers(f"a process of this machine {done.refused}")
+    return done.outcome
+
+
+def _compared(first: Outcome, second: Outcome) -> Outcome:
+    if first.digest == second.digest and first.verdict == second.verdict:
+        return first
+    return msgspec.structs.replace(
+        first,
+        verdict="invalid",
+        checker="determinism",
+        reason=f"two runs differ: {first.digest} {first.verdict}, then {second.digest} {second.verdict}",
+    )
+
+
+def confirm(outcome: Outcome, pool: _Pool, folder: Path | None) -> Outcome:
+    """Run a failing plan again, keeping it; what is not the same again is a failure of determinism."""
+    target = None if folder is None else folder / f"seed-{outcome.seed}"
+    future = pool.submit(Job(outcome.plan, keep=str(target or "")))
+    again = _outcome(future)
+    if target is not None and (files := future.result().files):
+        write_files(target, files)
+    return _compared(outcome, again)
+
+
+def can_shrink(outcome: Outcome) -> bool:
+    """Whether fewer faults can show the same: it fails, by what happened to members of ours."""
+    if outcome.verdict != "invalid" or outcome.plan.endpoints:
+        return False
+    return outcome.checker not in ("determinism", "harness")
+
+
+def shrink_run(
+    plan: Plan, *, runs: int = 200, progress: Callable[[Plan], None] | None = None
+) -> tuple[Shrunk[Plan], Outcome]:
+    """Shrink a failing plan to a short schedule that fails the same check; with its last outcome.
+
+    Raises:
+        ValueError: the plan does not fail.
+    """
+    outcome, _ = carry_out(plan)
+    if outcome.verdict == "valid":
+        raise ValueError(f"seed {plan.seed} does not fail: there is nothing to shrink")
+
+    def fails(candidate: Plan) -> bool:
+        found, _ = carry_out(candidate)
+        return found.verdict == outcome.verdict and found.checker == outcome.checker
+
+    shrunk = shrink_plan(outcome.plan, fails, runs=runs, progress=progress)
+    final, _ = carry_out(shrunk.plan)
+    return shrunk, final

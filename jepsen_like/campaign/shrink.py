@@ -1,0 +1,187 @@
+"""Making a failing schedule short: delta debugging on the list of faults, then on each fault.
+
+A simulation is a function of its plan, so asking again is exact: a smaller schedule either fails in the same
+way or it does not. First whole groups of faults go, then single ones; then durations and amounts are made
+small and times round; at last the run is cut where nothing happens any more.
+
+Source: Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+
+import msgspec
+
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule
+
+from .plan import Plan
+
+__all__ = ["Planned", "Shrunk", "shrink_plan", "shrink_schedule"]
+
+
+class Planned(Protocol):
+    """A frozen struct, one of whose fields is the schedule."""
+
+    @property
+    def schedule(self) -> Schedule | None: ...
+
+
+P = TypeVar("P", bound=Planned)
+V = TypeVar("V")
+Fails: TypeAlias = Callable[[P], bool]
+Moves: TypeAlias = Callable[[P], Iterator[P]]
+
+
+def _with(value: V, **changes: Any) -> V:
+    changed: V = msgspec.structs.replace(value, **changes)  # type: ignore[type-var]
+    return changed
+
+
+class Shrunk(msgspec.Struct, Generic[P], frozen=True):
+    """The smallest plan found that still fails, and how many runs it took."""
+
+    plan: P
+    runs: int
+
+
+class _Asker(Generic[P]):
+    """Counts questions and never asks twice."""
+
+    def __init__(self, fails: Fails[P], limit: int) -> None:
+        self.fails, self.limit, self.runs = fails, limit, 0
+        self._known: dict[bytes, bool] = {}
+
+    def __call__(self, plan: P) -> bool:
+        key = msgspec.json.encode(plan)
+        if key not in self._known:
+            if self.runs >= self.limit:
+                return False
+            self.runs += 1
+            self._known[key] = self.fails(plan)
+        return self._known[key]
+
+
+def shrink_plan(
+    plan: Plan, fails: Fails[Plan], *, runs: int = 200, progress: Callable[[Plan], None] | None = None
+) -> Shrunk[Plan]:
+    """Shrink a failing plan of a campaign: its schedule, which is written out, what is small, its length, its
+    clients.
+
+    Args:
+        fails: runs a plan and says whether it fails in the same way.
+        runs: the most runs to spend, >= 1.
+        progress: told every smaller plan.
+    """
+    return _shrink(plan, fails, (_usual_sizes, _shorter, _fewer_clients, _simpler), runs, progress)
+
+
+def shrink_schedule(plan: P, fails: Fails[P], *, runs: int = 200) -> Shrunk[P]:
+    """Shrink nothing but the schedule of a failing plan; see ``shrink_plan``."""
+    return _shrink(plan, fails, (_simpler,), runs, None)
+
+
+def _shrink(
+    plan: P, fails: Fails[P], moves: tuple[Moves[P], ...], runs: int, progress: Callable[[P], None] | None
+) -> Shrunk[P]:
+    if plan.schedule is None:
+        raise ValueError("need a plan with its schedule written out")
+    ask = _Asker(fails, runs)
+    while True:
+        smaller = _round(plan, ask, moves, progress)
+        if smaller == plan or ask.runs >= runs:
+            return Shrunk(smaller, ask.runs)
+        plan = smaller
+
+
+def _round(plan: P, ask: _Asker[P], moves: tuple[Moves[P], ...], progress: Callable[[P], None] | None) -> P:
+    plan = _fewer(plan, ask, progress)
+    for candidates in moves:
+        changed = True
+        while changed:
+            changed = False
+            for candidate in candidates(plan):
+                if ask(candidate):
+                    plan, changed = candidate, True
+                    if progress is not None:
+                        progress(plan)
+                    break
+    return plan
+
+
+def _faults(plan: Planned) -> Schedule:
+    return plan.schedule or ()
+
+
+def _fewer(plan: P, ask: _Asker[P], progress: Callable[[P], None] | None) -> P:
+    """Leave out groups of faults, halves first."""
+    if ask(_with(plan, schedule=())):
+        return _with(plan, schedule=())
+    size = max(len(_faults(plan)) // 2, 1)
+    while _faults(plan):
+        position, changed = 0, False
+        while position < len(_faults(plan)):
+            faults = _faults(plan)
+            candidate = _with(plan, schedule=faults[:position] + faults[position + size :])
+            if ask(candidate):
+                plan, changed = candidate, True
+                if progress is not None:
+                    progress(plan)
+            else:
+                position += size
+        if size == 1 and not changed:
+            break
+        size = max(size // 2, 1)
+    return plan
+
+
+def _shorter(plan: Plan) -> Iterator[Plan]:
+    """End the run soon after the last fault."""
+    end = max((fault.at + fault.duration for fault in _faults(plan)), default=0) / 1000
+    for seconds in (end + 1, end + 3, (plan.seconds + end) / 2):
+        seconds = float(round(max(seconds, 1.0)))
+        if seconds < plan.seconds:
+            yield _with(plan, seconds=seconds)
+
+
+def _usual_sizes(plan: Plan) -> Iterator[Plan]:
+    """Put all sizes back to what they are in production, then half of them, then one."""
+    names = list(plan.sizes or ())
+    step = len(names)
+    while step:
+        for start in range(0, len(names), step):
+            left = names[:start] + names[start + step :]
+            yield _with(plan, sizes={name: (plan.sizes or {})[name] for name in left})
+        step //= 2
+
+
+def _fewer_clients(plan: Plan) -> Iterator[Plan]:
+    for clients in range(1, plan.clients):
+        yield _with(plan, clients=clients)
+
+
+def _simpler(plan: P) -> Iterator[P]:
+    """Make one fault weaker, shorter, or its time rounder."""
+    faults = _faults(plan)
+    for position, fault in enumerate(faults):
+        for weaker in _weaker(fault):
+            changed = (*faults[:position], weaker, *faults[position + 1 :])
+            yield _with(plan, schedule=tuple(sorted(changed)))
+
+
+def _weaker(fault: Fault) -> Iterator[Fault]:
+    kind = KINDS[fault.kind]
+    if kind.durations[0] < fault.duration:
+        for duration in (kind.durations[0], fault.duration // 2):
+            if kind.durations[0] <= duration < fault.duration:
+                yield _with(fault, duration=duration)
+    low, high = kind.amounts
+    middle = max(low, min(high, 0))
+    for amount in (middle, (fault.amount + middle) // 2):
+        if abs(amount) < abs(fault.amount):
+            yield _with(fault, amount=amount)
+    for unit in (1000, 100):
+        if fault.at % unit:
+            yield _with(fault, at=fault.at // unit * unit)
+            break

@@ -1,0 +1,187 @@
+"""A run kept as a folder: what happened, what is wrong with it, and the one command that does it again.
+
+CAMPAIGN/campaign.jsonl          one outcome a line, every seed
+CAMPAIGN/seed-N/plan.json        everything the run depends on
+                outcome.json     digest, verdict, figures
+                verdict.json     the checker's verdict with the failing core
+                history.cbor     what the clients asked and were told (for ``tercet check``)
+                schedule.json    the faults, one a line
+                bands.json       when they really began and ended
+                logs.jsonl       what the members told, in the run's time
+                run.trace        what every member did, step by step
+                n1.log, ...      what each wrote, if it was a real process
+                replay.txt       the command, and the story in words
+                report.html      all of it as a page (``tercet.reports.run``)
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping
+from itertools import chain, count
+from pathlib import Path
+from types import MappingProxyType
+
+import msgspec
+
+from tercet.sim.faults.catalog import describe_schedule
+from tercet.sim.faults.nemesis import Band
+from tercet.sim.world.host import LogLine
+
+from ..checkers.verdict import Verdict
+from ..file_hints import meant
+from ..history.format import History, decode, encode
+from ..history.timeline import draw
+from .plan import Outcome, Plan, Record
+from .trust import trust_options
+
+__all__ = [
+    "Kept", "Told", "files_of", "load_outcomes", "load_plan", "load_run", "save_run", "story",
+    "unused", "write_files",
+]  # fmt: skip
+
+_encoder = msgspec.json.Encoder()
+
+
+def save_run(
+    folder: Path,
+    outcome: Outcome,
+    record: Record,
+    trace: bytes = b"",
+    *,
+    logs: Mapping[str, bytes] = MappingProxyType({}),
+) -> None:
+    """Write a run's folder; what was there of an earlier one is replaced file by file."""
+    write_files(folder, files_of(str(folder), outcome, record, trace, logs=logs))
+
+
+def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Write files into a directory, which need not exist. A symbolic link is replaced, not followed."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, data in files.items():
+        (folder / name).unlink(missing_ok=True)
+        (folder / name).write_bytes(data)
+
+
+def files_of(
+    folder: str,
+    outcome: Outcome,
+    record: Record,
+    trace: bytes = b"",
+    *,
+    logs: Mapping[str, bytes] = MappingProxyType({}),
+) -> dict[str, bytes]:
+    """What a run's folder is to hold, by name; ``folder`` is what it will be called."""
+    files = {
+        "plan.json": msgspec.json.format(_encoder.encode(outcome.plan)) + b"\n",
+        "outcome.json": msgspec.json.format(_encoder.encode(outcome)) + b"\n",
+        "verdict.json": msgspec.json.format(_encoder.encode(record.verdict)) + b"\n",
+        "schedule.json": _encoder.encode_lines(outcome.plan.schedule or ()),
+        "bands.json": _encoder.encode_lines(record.result.bands),
+        "logs.jsonl": _encoder.encode_lines(_told(record.result.logs)),
+        "history.cbor": encode(record.history),
+        **({"run.trace": trace} if trace else {}),
+        **{f"{name}.log": text for name, text in logs.items()},
+    }
+    files["replay.txt"] = ("\n".join(story(Path(folder), outcome, record)) + "\n").encode()
+    return files
+
+
+def story(folder: Path, outcome: Outcome, record: Record) -> list[str]:
+    """The run in words, the replaying command first."""
+    plan = outcome.plan
+    lines = [
+        shlex.join(["tercet", "campaign", "replay", str(folder), *trust_options(plan)]),
+        "",
+        f"verdict   {outcome.verdict}" + (f" ({outcome.checker})" if outcome.checker else ""),
+        f"reason    {outcome.reason or 'none'}",
+        *([f"digest    {outcome.digest}"] if outcome.digest else []),
+        f"seed      {plan.seed}, {plan.nodes} members, {plan.clients} clients, workload {plan.profile}, "
+        f"{plan.seconds:g} s of faults" + (f", mutation {plan.mutation}" if plan.mutation else ""),
+        "",
+        f"small     {', '.join(f'{name} {size}' for name, size in (plan.sizes or {}).items()) or 'nothing'}",
+        f"schedule  {len(plan.schedule or ())} faults",
+        *(f"  {line}" for line in describe_schedule(plan.schedule or ())),
+    ]
+    if record.verdict.core:
+        lines += [
+            "",
+            "operations that contradict each other",
+            *(f"  {line}" for line in draw(record.verdict.core)),
+        ]
+    return lines
+
+
+def unused(folder: Path) -> Path:
+    """The folder, with a number when there is one of that name: a run that is kept stays as it was."""
+    numbered = (folder.with_name(f"{folder.name}-{number}") for number in count(2))
+    return next(one for one in chain((folder,), numbered) if not one.exists())
+
+
+def load_plan(folder: Path) -> Plan:
+    """The plan of a kept run; ``ValueError`` when there is none or it cannot be read."""
+    path = folder / "plan.json" if folder.is_dir() else folder
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Plan)
+    except (OSError, msgspec.MsgspecError) as error:
+        raise ValueError(f"{path} is not a kept run: {_reason(error)}{meant(folder)}") from error
+
+
+class Told(msgspec.Struct, frozen=True, order=True):
+    """A line of a member's log."""
+
+    seconds: float  # of the run
+    member: str
+    level: str
+    message: str
+    details: str  # name=value, ...
+
+
+def _told(logs: Mapping[str, Iterable[LogLine]]) -> list[Told]:
+    """All members' lines in the order of time."""
+    return sorted(
+        Told(time / 1e9, name, level, message, " ".join(f"{key}={value}" for key, value in fields.items()))
+        for name, lines in logs.items()
+        for time, level, message, fields in lines
+    )
+
+
+class Kept(msgspec.Struct, frozen=True):
+    """A kept run, read again. ``trace`` is empty when none was written."""
+
+    outcome: Outcome
+    verdict: Verdict
+    history: History
+    bands: list[Band]
+    trace: bytes
+    logs: list[Told] = []
+
+
+def load_run(folder: Path) -> Kept:
+    """Read a run's folder; ``ValueError`` when it is none, or not whole."""
+    trace, logs = folder / "run.trace", folder / "logs.jsonl"
+    try:
+        return Kept(
+            msgspec.json.decode((folder / "outcome.json").read_bytes(), type=Outcome),
+            msgspec.json.decode((folder / "verdict.json").read_bytes(), type=Verdict),
+            decode((folder / "history.cbor").read_bytes()),
+            msgspec.json.Decoder(Band).decode_lines((folder / "bands.json").read_bytes()),
+            trace.read_bytes() if trace.exists() else b"",
+            msgspec.json.Decoder(Told).decode_lines(logs.read_bytes()) if logs.exists() else [],
+        )
+    except (OSError, msgspec.MsgspecError) as error:
+        raise ValueError(f"{folder} is not a kept run: {_reason(error)}{meant(folder)}") from error
+
+
+def _reason(error: Exception) -> str:
+    return (isinstance(error, OSError) and error.strerror) or str(error)
+
+
+def load_outcomes(folder: Path) -> list[Outcome]:
+    """Every outcome of a campaign, in the order of running."""
+    try:
+        data = (folder / "campaign.jsonl").read_bytes()
+    except OSError as error:
+        raise ValueError(f"{folder} is not a campaign: {_reason(error)}{meant(folder)}") from error
+    decoder = msgspec.json.Decoder(Outcome)
+    return [decoder.decode(line) for line in data.splitlines() if line.strip()]

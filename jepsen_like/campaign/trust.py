@@ -1,0 +1,74 @@
+"""Guard against stored plans from untrusted sources.
+
+A ``plan.json`` is data, but 3 of its fields reach outside the simulator: ``against`` (a command), ``profile``
+(a Python file) and ``endpoints`` (a cluster that receives writes). Each value must be repeated in a
+``--trust`` option. Because the option names the value, a printed command shows what it will execute and does
+not cover a plan that was changed afterward. All other names in a plan must come from built-in tables.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from tercet.core.suggest import no_such
+from tercet.sim.faults.catalog import KINDS
+from tercet.sim.faults.knobs import SIZES
+
+from ..real.flags import FLAGS
+from ..workloads.features.registry import GUESTS
+from .plan import Plan, mutation_named
+
+__all__ = ["NODES_MAX", "require_trusted", "trust_options"]
+
+NODES_MAX: Final = 9
+
+
+def _external_actions(plan: Plan) -> list[tuple[str, str]]:
+    """Return (action, value) for everything outside the simulator that running the plan touches."""
+    return [
+        *([("executes the command", plan.against)] if plan.against else []),
+        *([("executes the Python file", plan.profile)] if plan.profile.endswith(".py") else []),
+        *(("writes to the cluster at", url) for url in plan.endpoints),
+    ]
+
+
+def trust_options(plan: Plan) -> list[str]:
+    """Return the arguments that ``campaign replay`` and ``campaign shrink`` need for this plan.
+
+    Values with control characters, which could hide text in a terminal, are omitted.
+    """
+    values = (value for _, value in _external_actions(plan) if value.isprintable())
+    return [word for value in values for word in ("--trust", value)]
+
+
+def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
+    """Check a stored plan before any part of it is loaded or executed.
+
+    Raises:
+        ValueError: the plan has an external action whose value is not in ``trusted`` (the message lists
+            all actions), or a name that no campaign generates.
+    """
+    _require_known("size", plan.sizes or (), FLAGS if plan.against else SIZES)
+    _require_known("guest", plan.guests or (), GUESTS)
+    _require_known("fault", (fault.kind for fault in plan.schedule or ()), KINDS)
+    mutation_named(plan.mutation)
+    if not 1 <= plan.nodes <= NODES_MAX:
+        raise ValueError(f"need 1 to {NODES_MAX} nodes, got {plan.nodes}")
+    for target in (target for fault in plan.schedule or () for target in fault.targets):
+        if not re.fullmatch(r"[\w-]+", target):  # with real processes, a member's name is part of a path
+            raise ValueError(f"the fault target {target!r} is not a host name")
+    actions = _external_actions(plan)
+    if any(value not in trusted for _, value in actions):
+        listed = "".join(f"  {action} {value!r}\n" for action, value in actions)
+        options = trust_options(plan)
+        advice = f"If you trust its author, add: {shlex.join(options)}" if options else ""
+        raise ValueError(f"nothing was run, because this plan\n{listed}{advice}")
+
+
+def _require_known(what: str, names: Iterable[str], known: Collection[str]) -> None:
+    for name in names:
+        if name not in known:
+            raise ValueError(no_such(what, name, known))

@@ -1,0 +1,199 @@
+"""The command ``tercet check``; it loads neither the simulator nor the members."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+import traceback
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from .checkers.dispatch import MODEL_NAMES, check_history, validate_operation
+from .checkers.verdict import EXIT_CODES, Limits, Status, Verdict, worst
+from .file_hints import meant
+from .history.edn import parse
+from .history.format import History, Scalar
+from .history.readers import FORMATS, INCOMPLETE, detect, read_history, scalar
+from .history.timeline import draw
+
+__all__ = ["check"]
+
+#: Documents and plots. Every other file in a directory gets a verdict.
+_NOT_HISTORIES = (".html", ".md", ".png", ".svg")
+#: These mark a directory that a campaign wrote; its only history is ``history.cbor``.
+_CAMPAIGN_FILES = ("campaign.jsonl", "outcome.json")
+
+
+class Row(msgspec.Struct, frozen=True, kw_only=True):
+    """One line of ``tercet check --json``."""
+
+    history: str
+    verdict: Verdict
+    cpu_seconds: float
+
+
+def _initial_values(
+    _context: click.Context, _option: click.Parameter, text: str | None
+) -> tuple[Scalar, ...]:
+    """Parse ``--initial``: one value, or none if the option is absent (nil is a value)."""
+    try:
+        forms = parse(text or "")
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    if text is not None and len(forms) != 1:
+        raise click.BadParameter(f"need one EDN value, got {text!r}")
+    return tuple(map(scalar, forms))
+
+
+@click.command("check")
+@click.argument("histories", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="HISTORY...")
+@click.option(
+    "--model", type=click.Choice(MODEL_NAMES), help="Default: what the file says or its format implies."
+)
+@click.option("--format", "format_", type=click.Choice(FORMATS), help="Default: detected from the content.")
+@click.option(
+    "--initial", metavar="VALUE", callback=_initial_values,
+    help="Value of a register before its first write, in EDN. Default: nil.",
+)  # fmt: skip
+@click.option(
+    "--seconds", type=click.FloatRange(min=0), default=60.0, show_default=True, help="Limit for each history."
+)
+@click.option(
+    "--states",
+    type=click.IntRange(min=1),
+    default=1_000_000,
+    show_default=True,
+    help="Limit of remembered configurations (150-250 bytes each).",
+)
+@click.option("--core/--no-core", default=True, show_default=True, help="Look for the smallest failing core.")
+@click.option("--json", "as_json", is_flag=True, help="One object a line.")
+def check(
+    histories: tuple[Path, ...],
+    model: str | None,
+    format_: str | None,
+    initial: tuple[Scalar, ...],
+    seconds: float,
+    states: int,
+    core: bool,
+    as_json: bool,
+) -> None:
+    """Check recorded histories: Tercet's, Jepsen logs, and EDN. A directory is searched recursively.
+
+    Exit code 0: all are valid. 1: at least one is invalid. 2: none is invalid, but at least one is unknown
+    because it was not understood, has no completed operation, or exceeded a limit.
+    """
+    limits = Limits(states=states, seconds=seconds, clock=time.monotonic)
+    found: list[Status] = []
+    try:
+        for path, problem in (entry for argument in histories for entry in _files(argument)):
+            started = time.process_time()
+            verdict = (
+                _unread(problem) if problem else _check_file(path, format_, model, initial, limits, core)
+            )
+            found.append(verdict.verdict)
+            spent = time.process_time() - started
+            if as_json:
+                row = Row(history=str(path), verdict=verdict, cpu_seconds=round(spent, 6))
+                click.echo(msgspec.json.encode(row).decode())
+            else:
+                _print(path, verdict, spent)
+    except Exception:  # Python would exit with 1, which means "invalid"
+        traceback.print_exc()
+        found.append("unknown")
+    sys.exit(EXIT_CODES[worst(found)])
+
+
+def _unread(reason: str) -> Verdict:
+    return Verdict(verdict="unknown", checker="reader", reason=reason)
+
+
+def _check_file(
+    path: Path,
+    format_: str | None,
+    model: str | None,
+    initial: tuple[Scalar, ...],
+    limits: Limits,
+    core: bool,
+) -> Verdict:
+    """Return the verdict of one file. Every failure to read or check it is the verdict unknown."""
+    try:
+        data = path.read_bytes()
+        format_ = format_ or detect(data)
+        history = read_history(data, format_, partial(validate_operation, model))
+        if not any(operation.outcome == "ok" for operation in history.operations):
+            return _unread(f"nothing to check: none of {len(history)} operations completed successfully")
+        verdict = check_history(
+            _starting_at(history, *initial) if initial else history, model, limits, core=core
+        )
+        # Jepsen's formats do not record the initial value. Its tests use nil or 0.
+        guessed = not initial and format_ in ("jepsen", "edn") and history.header.model == "cas-register"
+        if guessed and verdict.verdict == "invalid":
+            other = check_history(_starting_at(history, 0), model, limits, core=False)
+            if other.verdict != "invalid":
+                reason = f"invalid if registers start at nil, {other.verdict} if at 0: pass --initial"
+                return Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
+        incomplete = [one.error for one in history.operations if one.error.startswith(INCOMPLETE)]
+        if incomplete and verdict.verdict == "valid":
+            note = f"{incomplete[0]} ({len(incomplete)} in total); check that the file is complete"
+            return replace(verdict, reason=note)
+        return verdict
+    except OSError as error:
+        return _unread(error.strerror or str(error))
+    except ValueError as error:
+        return _unread(f"{error}{meant(path)}")
+    except Exception as error:
+        traceback.print_exc()
+        return Verdict(verdict="unknown", checker="checker", reason=f"the checker crashed: {error!r}")
+
+
+def _starting_at(history: History, initial: Scalar) -> History:
+    return replace(history, header=replace(history.header, initial=initial))
+
+
+def _files(argument: Path) -> list[tuple[Path, str]]:
+    """Return the files that an argument names, each with "" or the reason why it cannot be checked."""
+    if not os.path.isdir(argument):
+        return [(argument, "")]
+    return list(_walk(argument, set())) or [(argument, f"no history in this directory{meant(argument)}")]
+
+
+def _walk(directory: Path, visited: set[Path]) -> Iterator[tuple[Path, str]]:
+    """Like ``_files``. Follows symbolic links; unlike ``rglob``, reports directories that it cannot list."""
+    if directory.resolve() in visited:
+        return
+    visited.add(directory.resolve())
+    try:
+        paths = sorted(path for path in directory.iterdir() if not path.name.startswith("."))
+    except OSError as error:
+        yield directory, error.strerror or str(error)
+        return
+    of_campaign = any(path.name in _CAMPAIGN_FILES for path in paths)
+    for path in paths:
+        if os.path.isdir(path):
+            yield from _walk(path, visited)
+        elif path.name == "history.cbor" or not (of_campaign or path.suffix in _NOT_HISTORIES):
+            yield path, "" if os.path.isfile(path) else "not a readable regular file"
+
+
+def _print(path: Path, verdict: Verdict, spent: float) -> None:
+    if verdict.checker == "reader":
+        click.echo(f"{path}: {click.style('unknown', fg='yellow')}: {verdict.reason}")
+        return
+    colour = {"valid": "green", "invalid": "red", "unknown": "yellow"}[verdict.verdict]
+    size = f"{verdict.checked} of {verdict.total}" if verdict.verdict != "valid" else str(verdict.total)
+    click.echo(
+        f"{path}: {click.style(verdict.verdict, fg=colour)} ({verdict.checker}, {size} operations, "
+        f"{spent * 1000:.1f} ms)"
+    )
+    if verdict.reason:
+        click.echo(f"  {verdict.reason}")
+    if verdict.core:
+        click.echo(f"  smallest failing core, {len(verdict.core)} operations:")
+        for line in draw(verdict.core):
+            click.echo(f"    {line}")

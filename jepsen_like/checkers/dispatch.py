@@ -1,0 +1,102 @@
+"""One question for any history: is it what the model promises? Picks the checkers by the header's model.
+
+For etcd histories the revision-guided check and the watch guarantees, for those of its API 2 a check by
+index; for the others the search.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from ..history.format import Header, History, Operation
+from .auto_compaction import check_forgotten
+from .errors import check_refusals
+from .etcd import examine
+from .etcd_evidence import validate_etcd
+from .hash_kv import check_hashes
+from .inline import check_guests, is_guests
+from .lease import check_leases
+from .linearizable import check_linearizable
+from .models import MODELS, Register
+from .user import check_own
+from .v2 import check_v2, validate_v2
+from .verdict import Limits, Verdict
+from .watch import check_watches
+
+__all__ = ["MODEL_NAMES", "check_history", "validate_operation"]
+
+MODEL_NAMES = ("etcd", "own", "v2", *sorted(MODELS))
+
+
+def validate_operation(model: str | None, header: Header, operation: Operation) -> None:
+    """Raise ``ValueError`` unless the model understands the operation; None is the header's model."""
+    name = _model_name(model, header)
+    if header.guests and is_guests(operation):
+        return
+    if name == "etcd":
+        validate_etcd(operation)
+    elif name == "v2":
+        validate_v2(operation)
+    elif name in MODELS:
+        MODELS[name].validate(operation)
+
+
+def _model_name(model: str | None, header: Header) -> str:
+    """Return the model to use. Only a search model can replace the header's, and not "v2" or "own"."""
+    name = model or header.model
+    if name not in MODEL_NAMES:
+        raise ValueError(f"unknown model {name!r}: need one of {', '.join(MODEL_NAMES)}")
+    if name != header.model and (name not in MODELS or header.model in ("v2", "own")):
+        raise ValueError(f"the {name} model does not fit a history of the {header.model} model")
+    return name
+
+
+def check_history(
+    history: History, model: str | None = None, limits: Limits | None = None, *, core: bool = True
+) -> Verdict:
+    """Check a history; ``model`` None takes the one its header names.
+
+    Raises:
+        ValueError: an unknown model, or operations that the model does not have.
+    """
+    if history.header.guests:
+        visited, forgotten = check_guests(history), check_forgotten(history)
+        if visited.verdict != "invalid" and forgotten.verdict == "invalid":
+            visited = forgotten
+        rest = tuple(operation for operation in history.operations if not is_guests(operation))
+        alone = _check_alone(msgspec.structs.replace(history, operations=rest), model, limits, core=core)
+        return alone if alone.verdict == "invalid" or visited.verdict == "valid" else visited
+    return _check_alone(history, model, limits, core=core)
+
+
+def _check_alone(history: History, model: str | None, limits: Limits | None, *, core: bool) -> Verdict:
+    """What is no guest's."""
+    name = _model_name(model, history.header)
+    if name == "etcd":
+        return _check_etcd(history, limits)
+    if name == "v2":
+        return check_v2(history)
+    if name == "own":
+        return check_own(history)
+    if history.watches:
+        raise ValueError(f"the {name} model does not support watches")
+    chosen = MODELS[name]
+    if history.header.initial is not None:
+        if not isinstance(chosen, Register):
+            raise ValueError(f"the {name} model has no initial value")
+        chosen = type(chosen)(history.header.initial)
+    return check_linearizable(history.operations, chosen, limits, core=core)
+
+
+def _check_etcd(history: History, limits: Limits | None) -> Verdict:
+    """The keys first; what watches, refusals, hashes and leases say is compared with their history."""
+    found = examine(history, limits)
+    if found.verdict.verdict != "valid" or found.facts is None:
+        return found.verdict
+    others = (
+        check_watches(history, found),
+        check_refusals(history),
+        check_hashes(history),
+        *([check_leases(history)] if any(o.f == "grant" for o in history.operations) else ()),
+    )
+    return next((verdict for verdict in others if verdict.verdict != "valid"), found.verdict)

@@ -1,0 +1,141 @@
+"""What etcd may refuse, and what it must: reads of the past, keys that are not there, compactions.
+
+A refusal is an answer, too. Nobody says at which revision it was given, but it was none below the highest
+that anybody had been told when the call began. Revisions are gone when a compaction that had been asked for
+says so; they must be gone once it was answered, and it tells the newest one. Other refusals (no leader, no
+permission, too much to do) say nothing about keys and are let pass.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from typing import Final
+
+from tercet.core import rpc_errors
+
+from ..history.format import Answer, History, Operation, Request
+from .auto_compaction import compactions_of, highest
+from .etcd_model import request_of
+from .verdict import Verdict
+
+__all__ = ["KEY_REFUSALS", "check_refusals"]
+
+_COMPACTED: Final = rpc_errors.COMPACTED.message
+_FUTURE: Final = rpc_errors.FUTURE_REVISION.message
+_NO_KEY: Final = rpc_errors.KEY_NOT_FOUND.message
+_NO_LEASE: Final = rpc_errors.LEASE_NOT_FOUND.message
+#: Refusals that say something about keys or about the request itself.
+KEY_REFUSALS: Final = frozenset(
+    error.message
+    for error in (
+        rpc_errors.COMPACTED, rpc_errors.FUTURE_REVISION, rpc_errors.KEY_NOT_FOUND,
+        rpc_errors.LEASE_NOT_FOUND, rpc_errors.EMPTY_KEY, rpc_errors.VALUE_PROVIDED,
+        rpc_errors.LEASE_PROVIDED, rpc_errors.DUPLICATE_KEY, rpc_errors.TOO_MANY_OPERATIONS,
+        rpc_errors.INVALID_SORT_OPTION, rpc_errors.REQUEST_TOO_LARGE,
+    )
+)  # fmt: skip
+_KINDS: Final = frozenset({"put", "get", "delete", "txn"})
+
+
+def check_refusals(history: History) -> Verdict:
+    """Check refusals, and that nothing was answered which had to be refused."""
+    judge = _Judge(history)
+    total = len(history.operations)
+    for place, operation in enumerate(history.operations):
+        if problem := judge.problem(operation):
+            return Verdict(
+                verdict="invalid", checker="refusals", core=(operation,), checked=place, total=total,
+                reason=f"the {operation.f} of process {operation.process} {problem}",
+            )  # fmt: skip
+    return Verdict(verdict="valid", checker="refusals", checked=total, total=total)
+
+
+class _Judge:
+    def __init__(self, history: History) -> None:
+        answered = [
+            (o.returned, o.result.revision)
+            for o in history.operations
+            if o.returned is not None and isinstance(o.result, Answer) and o.result.revision
+        ]
+        answered.sort()
+        self.told_at = [time for time, _ in answered]
+        self.told = list(accumulate((revision for _, revision in answered), max))
+        compactions = [o for o in history.operations if o.f == "compact"]
+        self.asked = compactions_of(history)
+        self.done = sorted((o.returned, o.at) for o in compactions if o.outcome == "ok" and o.returned)
+
+    def low(self, time: int) -> int:
+        """The highest revision that somebody had been told by then."""
+        place = bisect_left(self.told_at, time)
+        return self.told[place - 1] if place else 1
+
+    def problem(self, operation: Operation) -> str:
+        """What is wrong with how an operation ended, to be said after its name."""
+        if operation.returned is None:
+            return ""
+        if operation.f == "compact":
+            return self._compaction(operation)
+        if operation.f not in _KINDS:
+            return ""
+        if operation.outcome == "ok":
+            return self._answered(operation)
+        if operation.error in KEY_REFUSALS:
+            return self._refused(operation, tuple(_everything(request_of(operation))))
+        return ""
+
+    def _answered(self, operation: Operation) -> str:
+        at, answer = operation.at, operation.result
+        if not at or not isinstance(answer, Answer):
+            return ""
+        if at > answer.revision:
+            return f"shows revision {at}, which is yet to come at {answer.revision}"
+        gone = highest(self.done, operation.invoke)
+        if at < gone and not operation.serializable:
+            return f"shows revision {at}, although all before {gone} had been compacted"
+        return ""
+
+    def _refused(self, operation: Operation, asked: Sequence[Request]) -> str:
+        assert operation.returned is not None
+        error = operation.error
+        if error == _COMPACTED:
+            gone = highest(self.asked, operation.returned)
+            if any(0 < one.at < gone for one in asked):
+                return ""
+        elif error == _FUTURE:
+            known = 1 if operation.serializable else self.low(operation.invoke)
+            if any(one.at > known for one in asked):
+                return ""
+        elif error == _NO_KEY:
+            if any(one.keep for one in asked):
+                return ""
+        elif error == _NO_LEASE and any(one.lease for one in asked):
+            return ""
+        return f"was refused without a reason: {error}"
+
+    def _compaction(self, operation: Operation) -> str:
+        at, returned = operation.at, operation.returned
+        assert returned is not None
+        earlier = [
+            (time, revision) for time, revision in self.asked if (time, revision) != (operation.invoke, at)
+        ]
+        if operation.outcome == "ok":
+            assert isinstance(operation.result, Answer)
+            if at > operation.result.revision:
+                return f"was done up to revision {at}, which is yet to come at {operation.result.revision}"
+            if at <= highest(self.done, operation.invoke):
+                return f"was done up to revision {at}, although that had been done before"
+        elif operation.error == _COMPACTED and at > highest(earlier, returned):
+            return f"was refused at revision {at}, although nobody had asked for it before"
+        elif operation.error == _FUTURE and at <= self.low(operation.invoke):
+            return f"was refused at revision {at}, although that was there"
+        return ""
+
+
+def _everything(request: Request) -> Iterator[Request]:
+    """A request and all its steps, of both branches."""
+    yield request
+    if request.txn is not None:
+        for step in (*request.txn.then, *request.txn.otherwise):
+            yield from _everything(step)

@@ -1,0 +1,333 @@
+"""What an etcd history says by itself: which operation made which revision, and what keys looked like when.
+
+A write that was answered names its revision. A read names the revision it saw, and every key it shows names
+the revision of its last change; watch events and previous values say as much. So most of the order is
+written down. What is left are the revisions that nobody claims: *gaps*. A watch of all keys that was
+listening tells all of what a gap did; what it is silent about was done elsewhere, by the history's guests.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from typing import TypeAlias
+
+import msgspec
+
+from ..history.format import Answer, History, Kv, Operation, Request, Txn, View, Watch
+from .etcd_ranges import Version, in_range
+
+__all__ = [
+    "ELSEWHERE", "Contradiction", "Fact", "Facts", "collect", "is_write", "revision_of", "steps_done",
+    "validate_etcd",
+]  # fmt: skip
+
+
+_KINDS = frozenset({"put", "get", "delete", "txn", "revoke"})
+_TARGETS = ("value", "version", "create", "mod")
+#: Not about what keys are; other checkers judge them.
+ELSEWHERE = frozenset({"grant", "keepalive", "compact", "hash"})
+
+
+class Contradiction(msgspec.Struct, frozen=True):
+    """Why a history cannot be: the sentence, and the operations it speaks of."""
+
+    reason: str
+    operations: tuple[Operation, ...] = ()
+    revision: int = 0
+
+
+# At a revision a key was (create, mod, version); absent: (0, 0, 0); there, whatever it was: _THERE.
+Fact: TypeAlias = tuple[int, int, int, int]
+_THERE = (1 << 62, 0, -1)  # sorts behind what says more
+
+
+class Facts:
+    """The placed operations and everything observed.
+
+    ``written`` maps revisions to the answered writes that made them; ``reads`` maps revisions to the answered
+    operations whose answer must fit the store at that revision. ``evidence`` maps revisions in gaps to what
+    changed then as far as somebody saw it: key to value, or to None for a deletion; ``told`` maps those in
+    which a watch heard everything to all that changed; ``listeners`` are such watches. ``by_key`` has, for
+    each key, all facts sorted. ``shown`` maps revisions with a writer to what watches were told of his keys,
+    if there are gaps.
+    """
+
+    __slots__ = (
+        "by_key", "evidence", "gaps", "known_by_key", "last", "listeners", "reads", "shown", "start", "told",
+        "unknown", "written",
+    )  # fmt: skip
+
+    def __init__(self, start: int) -> None:
+        self.start = start
+        self.last = start
+        self.written: dict[int, Operation] = {}
+        self.reads: dict[int, list[Operation]] = {}
+        self.unknown: list[Operation] = []
+        self.evidence: dict[int, dict[str, str | None]] = {}
+        self.told: dict[int, dict[str, Version | None]] = {}
+        self.listeners: list[Watch] = []
+        self.by_key: dict[str, list[Fact]] = {}
+        self.known_by_key: dict[str, list[int]] = {}
+        self.gaps: list[int] = []
+        self.shown: dict[int, list[Kv]] = {}
+
+    def next_fact(self, key: str, revision: int) -> Fact | None:
+        """The first fact about the key at or after a revision."""
+        facts = self.by_key.get(key)
+        if not facts:
+            return None
+        position = bisect_left(facts, (revision,))
+        return facts[position] if position < len(facts) else None
+
+    def known_writes(self, key: str, low: int, high: int) -> int:
+        """How many answered writes touched the key at revisions low..high."""
+        revisions = self.known_by_key.get(key, [])
+        return bisect_left(revisions, high + 1) - bisect_left(revisions, low)
+
+    def gaps_between(self, low: int, high: int) -> int:
+        """How many unclaimed revisions there are in low..high."""
+        return bisect_left(self.gaps, high + 1) - bisect_left(self.gaps, low)
+
+
+def validate_etcd(operation: Operation) -> None:
+    """Raise ``ValueError`` for an operation that the etcd checkers would skip or misread."""
+    if operation.f in ELSEWHERE:
+        return
+    if operation.f not in _KINDS:
+        raise ValueError(f"an etcd store has no operation {operation.f!r}")
+    if operation.f == "revoke":
+        return
+    if operation.outcome == "ok":
+        revision_of(operation)
+    if operation.f == "put" and not isinstance(operation.value, str | None):
+        raise ValueError(f"a put needs a string, got {operation.value!r}")
+    _validate_request(operation, operation.value if isinstance(operation.value, Txn) else None)
+
+
+def _validate_request(request: Operation | Request, txn: Txn | None) -> None:
+    view = request.view or View()
+    words: list[tuple[str, str, tuple[str, ...]]] = [
+        ("operation", request.f, ("put", "get", "delete") if txn is None else ("txn",)),
+        ("keep", request.keep, ("", "value", "lease", "both")),
+        ("sort order", view.order, ("", "ascend", "descend")),
+        ("sort target", view.target, ("", "key", *_TARGETS)),
+    ]
+    for comparison in txn.compare if txn else ():
+        words.append(("comparison target", comparison.target, (*_TARGETS, "lease")))
+        words.append(("relation", comparison.relation, ("=", "!=", "<", ">")))
+        if isinstance(comparison.operand, str) != (comparison.target == "value"):
+            raise ValueError(f"cannot compare {comparison.target} with {comparison.operand!r}")
+    for what, word, known in words:
+        if word not in known:
+            raise ValueError(f"unexpected {what} {word!r}: need one of {known}")
+    for step in (*txn.then, *txn.otherwise) if txn else ():
+        _validate_request(step, step.txn)
+
+
+def revision_of(operation: Operation) -> int:
+    """The header's revision of an answered operation."""
+    if not isinstance(operation.result, Answer) or operation.result.revision <= 0:
+        raise ValueError(
+            f"an answered {operation.f} needs etcd's answer with a revision, got {operation.result!r}"
+        )
+    return operation.result.revision
+
+
+def is_write(operation: Operation) -> bool:
+    """Whether an answered operation made a revision of its own."""
+    f = operation.f
+    if f == "put":
+        return True
+    if f == "delete":
+        return isinstance(operation.result, Answer) and operation.result.count > 0
+    if f == "txn":
+        answer, txn = operation.result, operation.value
+        if not isinstance(answer, Answer) or not isinstance(txn, Txn):
+            raise ValueError(f"a txn needs a transaction and etcd's answer, got {txn!r} and {answer!r}")
+        return any(
+            step.f == "put" or (step.f == "delete" and part.count > 0)
+            for step, part in steps_done(txn, answer)
+        )
+    return False
+
+
+def steps_done(txn: Txn, answer: Answer) -> Iterator[tuple[Request, Answer]]:
+    """The steps that a transaction did, those of nested ones in their places, with their answers.
+
+    Raises:
+        ValueError: there are not as many answers as steps.
+    """
+    steps = txn.then if answer.succeeded else txn.otherwise
+    if len(steps) != len(answer.answers):
+        raise ValueError(f"a txn of {len(steps)} steps needs as many answers, got {len(answer.answers)}")
+    for step, part in zip(steps, answer.answers, strict=True):
+        if step.txn is not None:
+            yield from steps_done(step.txn, part)
+        else:
+            yield step, part
+
+
+def collect(history: History) -> Facts | Contradiction:
+    """Place everything that names its place. A contradiction when two writes made one revision."""
+    facts = Facts(history.header.start_revision)
+    written, reads = facts.written, facts.reads
+    for operation in history.operations:
+        if operation.f in ELSEWHERE:
+            continue
+        if operation.f not in _KINDS:
+            raise ValueError(f"an etcd store has no operation {operation.f!r}")
+        if operation.outcome != "ok":
+            if operation.outcome == "info" and operation.f != "get":
+                facts.unknown.append(operation)
+            continue
+        if operation.f == "revoke":  # only a replay knows whether keys hung on the lease
+            facts.unknown.append(operation)
+            continue
+        revision = revision_of(operation)
+        if operation.f == "put" or (operation.f != "get" and is_write(operation)):
+            other = written.setdefault(revision, operation)
+            if other is not operation:
+                return Contradiction(f"two writes made revision {revision}", (other, operation), revision)
+        else:
+            reads.setdefault(operation.at or revision, []).append(operation)
+        if revision > facts.last:
+            facts.last = revision
+    for watch in history.watches:
+        for batch in watch.batches:
+            for event in batch.events:
+                facts.last = max(facts.last, event.kv.mod_revision)
+    if len(written) != facts.last - facts.start or any(r <= facts.start for r in written):
+        _Observer(history, facts).observe()
+    return facts
+
+
+class _Observer:
+    """Collects what is known of gaps; without any, a replay needs none of it."""
+
+    def __init__(self, history: History, facts: Facts) -> None:
+        self.history, self.facts = history, facts
+        self.found: dict[str, set[Fact]] = {}
+
+    def observe(self) -> None:
+        facts = self.facts
+        facts.gaps = [r for r in range(facts.start + 1, facts.last + 1) if r not in facts.written]
+        for revision, operation in facts.written.items():
+            self._operation(operation, revision, wrote=True)
+        for revision, operations in facts.reads.items():
+            for operation in operations:
+                self._operation(operation, revision, wrote=False)
+        for watch in self.history.watches:
+            self._watch(watch)
+        self._absent()
+        facts.by_key = {key: sorted(seen) for key, seen in self.found.items()}
+        for revisions in facts.known_by_key.values():
+            revisions.sort()
+        everything = _keys_put(self.history.operations)
+        for watch in self.history.watches:
+            if not watch.filters and all(in_range(key, watch.key, watch.range_end) for key in everything):
+                facts.listeners.append(watch)
+                self._hear(watch)
+        for revision, changes in facts.evidence.items():
+            if not changes.keys() <= facts.told.get(revision, changes).keys():
+                del facts.told[revision]  # the watch was silent about it: that is for its own check
+
+    def _operation(self, operation: Operation, revision: int, *, wrote: bool) -> None:
+        answer = operation.result
+        assert isinstance(answer, Answer)
+        if isinstance(operation.value, Txn):
+            for step, part in steps_done(operation.value, answer):
+                if not step.at:
+                    self._step(step, part, revision, wrote=wrote)
+        else:
+            asked = Request(operation.f, operation.key, range_end=operation.range_end, view=operation.view)
+            self._step(asked, answer, revision, wrote=wrote)
+
+    def _step(self, asked: Request, answer: Answer, revision: int, *, wrote: bool) -> None:
+        """``wrote``: the step, or one beside it, made that revision, so that it may show what was before."""
+        whole = asked.view is None or not asked.view.keys_only
+        for kv in answer.kvs:
+            self._see(kv, revision - 1 if wrote and kv.mod_revision < revision else revision, whole=whole)
+        if asked.f == "put" or (asked.f == "delete" and wrote and not asked.range_end and answer.count > 0):
+            self.facts.known_by_key.setdefault(asked.key, []).append(revision)
+        elif not wrote and not asked.range_end and answer.count == 0:
+            self.found.setdefault(asked.key, set()).add((revision, 0, 0, 0))
+
+    def _see(self, kv: Kv, revision: int, *, whole: bool = True) -> None:
+        """Note what a key was at a revision; not ``whole``: its value is not shown."""
+        self.found.setdefault(kv.key, set()).add((revision, kv.create_revision, kv.mod_revision, kv.version))
+        if whole and kv.mod_revision not in self.facts.written:
+            self.facts.evidence.setdefault(kv.mod_revision, {})[kv.key] = kv.value
+
+    def _watch(self, watch: Watch) -> None:
+        for batch in watch.batches:
+            for event in batch.events:
+                revision = event.kv.mod_revision
+                if event.f == "put":
+                    self._tell(event.kv, revision)
+                else:
+                    self.found.setdefault(event.kv.key, set()).add((revision, 0, 0, 0))
+                    if revision not in self.facts.written:
+                        self.facts.evidence.setdefault(revision, {})[event.kv.key] = None
+                if event.prev is not None:
+                    self._tell(event.prev, revision - 1)
+
+    def _tell(self, kv: Kv, revision: int) -> None:
+        """A watch has told what a key was at a revision."""
+        self._see(kv, revision)
+        if kv.mod_revision in self.facts.written:
+            self.facts.shown.setdefault(kv.mod_revision, []).append(kv)
+
+    def _absent(self) -> None:
+        """What a range did not show was not there; what went in a gap had been there until then."""
+        for revision, operations in self.facts.reads.items():
+            for operation in operations:
+                answer = operation.result
+                if operation.f != "get" or not operation.range_end or not isinstance(answer, Answer):
+                    continue
+                if answer.count != len(answer.kvs):
+                    continue
+                shown = {kv.key for kv in answer.kvs}
+                for key, seen in self.found.items():
+                    if key not in shown and in_range(key, operation.key, operation.range_end):
+                        seen.add((revision, 0, 0, 0))
+        for revision, changes in self.facts.evidence.items():
+            for key, value in changes.items():
+                if value is None:
+                    self.found[key].add((revision - 1, *_THERE))
+
+    def _hear(self, watch: Watch) -> None:
+        """A watch of everything has told all of what happened between its start and the last it heard."""
+        told, gaps = self.facts.told, self.facts.gaps
+        first = watch.start_revision or watch.created_revision + 1
+        heard = 0
+        for batch in watch.batches:
+            for event in batch.events:
+                heard = event.kv.mod_revision
+                if heard not in self.facts.written:
+                    kv = event.kv
+                    version = (kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+                    told.setdefault(heard, {})[kv.key] = None if event.f == "delete" else version
+            if not batch.events:
+                heard = max(heard, batch.revision)
+        for revision in gaps[bisect_left(gaps, first) : bisect_left(gaps, heard + 1)]:
+            told.setdefault(revision, {})
+
+
+def _keys_put(operations: Iterable[Operation]) -> set[str]:
+    """Every key that anybody tried to set."""
+    keys: set[str] = set()
+    txns: list[Txn] = []
+    for operation in operations:
+        if operation.f == "put":
+            keys.add(operation.key)
+        elif isinstance(operation.value, Txn):
+            txns.append(operation.value)
+    while txns:
+        txn = txns.pop()
+        for step in (*txn.then, *txn.otherwise):
+            if step.f == "put":
+                keys.add(step.key)
+            elif step.txn is not None:
+                txns.append(step.txn)
+    return keys

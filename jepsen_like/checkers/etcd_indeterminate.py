@@ -1,0 +1,230 @@
+"""Who may have made a revision that nobody claims: the unknown operations that fit, the likeliest first.
+
+Values occur once, so a revision that somebody saw has mostly one author. Where there is no evidence,
+candidates that a later observation rules out are left out, those that one calls for come first, and requests
+that no one could tell apart count as one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TypeAlias
+
+from ..history.format import Header, Operation, Request
+from .etcd_evidence import Facts
+from .etcd_model import Effects, execute, request_of
+from .etcd_ranges import Store, Version, in_range
+
+__all__ = ["Authors", "Candidate"]
+
+#: The place of an unknown operation in ``Facts.unknown`` (None: a stranger), and what it did.
+Candidate: TypeAlias = tuple[int | None, Effects]
+
+
+class Authors:
+    """Finds candidates in a replay under way.
+
+    Args:
+        after: see ``etcd_replay.replay``.
+        store: as it is just before the revision in question; the replay changes it.
+        used: the operations that have a revision already.
+    """
+
+    def __init__(
+        self, facts: Facts, after: dict[int, int], header: Header, store: Store, used: dict[int, int]
+    ) -> None:
+        self.facts, self.after, self.store, self.used = facts, after, store, used
+        self.closed, self.guests = header.closed, bool(header.guests)
+        self.puts: dict[tuple[str, str, int], list[int]] = {}  # those in a list do the same; see ``_alike``
+        self.revokes: dict[int, list[int]] = {}  # by lease
+        self.rest: list[int] = []
+        self.writers: dict[tuple[str, str], list[int]] = {}  # by key and value, of what sets one
+        self.may_put: set[str] = set()
+        self.reserved: dict[tuple[str, str], int] = {}
+        self.telling = _telling(facts)
+        for number in sorted(range(len(facts.unknown)), key=lambda n: (after[n], n)):
+            self._sort_in(number, facts.unknown[number])
+        for changes in facts.evidence.values():
+            for key, value in changes.items():
+                if value is not None:
+                    self.reserved[key, value] = self.reserved.get((key, value), 0) + 1
+
+    def _sort_in(self, number: int, operation: Operation) -> None:
+        if operation.f == "revoke":
+            self.revokes.setdefault(operation.lease, []).append(number)
+            return
+        for key, value in _puts(request_of(operation)):
+            self.may_put.add(key)
+            self.writers.setdefault((key, value), []).append(number)
+        if operation.f == "put" and not operation.keep:
+            self.puts.setdefault(self._alike(operation), []).append(number)
+        else:
+            self.rest.append(number)
+
+    def _alike(self, put: Operation) -> tuple[str, str, int]:
+        """The same for puts that nobody could tell apart, if nobody saw the key before it changed again."""
+        tells = any(in_range(put.key, *span) for span in self.telling)
+        return put.key, str(put.value) if tells else "", put.lease
+
+    def of(self, revision: int) -> Iterator[Candidate]:
+        """Who may have made this revision, and what it did."""
+        told = self.facts.told.get(revision)
+        if told is not None:
+            yield from self._as_told(revision, told)
+            return
+        evidence = self.facts.evidence.get(revision)
+        found: list[tuple[int, int, int, Effects]] = []  # rank, when it became possible, number, effects
+        for number in self._possible(revision, evidence):
+            effects, _ = execute(self.facts.unknown[number], self.store, revision - 1)
+            if not effects or (evidence is not None and not _shows(effects, evidence)):
+                continue
+            rank = max(self._rank(key, version, revision) for key, version in effects)
+            if rank < 3:
+                found.append((rank, self.after[number], number, effects))
+        found.sort(key=lambda item: item[:3])
+        called_for = sum(rank == 0 for rank, *_ in found)
+        yield from ((number, effects) for _, _, number, effects in found[:called_for])
+        if self.guests and evidence is None:  # likelier theirs than an unknown one that nobody noticed
+            yield None, []
+        yield from ((number, effects) for _, _, number, effects in found[called_for:])
+        if not self.closed:
+            yield from self._strangers(revision, evidence)
+
+    def _as_told(self, revision: int, told: dict[str, Version | None]) -> Iterator[Candidate]:
+        """All that happened is known; whoever may have done just that."""
+        if told:
+            sought = {key: None if version is None else version[0] for key, version in told.items()}
+            fitting = []
+            for number in self._possible(revision, sought):
+                effects, _ = execute(self.facts.unknown[number], self.store, revision - 1)
+                if dict(effects) == told:
+                    fitting.append((bool(self.facts.unknown[number].range_end), self.after[number], number))
+            yield from ((number, list(told.items())) for _, _, number in sorted(fitting))
+        if not self.closed or (self.guests and not told):
+            yield None, list(told.items())
+
+    def _possible(self, revision: int, evidence: dict[str, str | None] | None) -> Iterator[int]:
+        """Unknown operations that may still be placed here; of those nobody can tell apart, the first."""
+        if evidence is None:
+            yield from self._unseen_puts(revision)
+            yield from self._free(self.rest, revision)
+            leases = sorted({version[4] for version in self.store.values()} - {0})
+        else:
+            written = [(key, value) for key, value in sorted(evidence.items()) if value is not None]
+            if written:
+                yield from self._free(self.writers.get(written[0], ()), revision)
+                yield from self._free(self.writers.get((written[0][0], ""), ()), revision)
+                return
+            yield from self._free(self.rest, revision)
+            leases = sorted({self.store[key][4] for key in evidence if key in self.store} - {0})
+        for lease in leases:  # its keys go once, however often that is asked for
+            yield from list(self._free(self.revokes.get(lease, ()), revision))[:1]
+
+    def _free(self, numbers: list[int] | tuple[()], revision: int) -> Iterator[int]:
+        tried: set[tuple[str, str]] = set()
+        for number in numbers:
+            if self.after[number] >= revision:
+                return
+            if number in self.used:
+                continue
+            operation = self.facts.unknown[number]
+            if operation.f == "delete":
+                if (operation.key, operation.range_end) in tried:
+                    continue
+                tried.add((operation.key, operation.range_end))
+            yield number
+
+    def _unseen_puts(self, revision: int) -> Iterator[int]:
+        for alike in sorted(self.puts):
+            for number in self.puts[alike]:
+                if self.after[number] >= revision:
+                    break
+                operation = self.facts.unknown[number]
+                if number not in self.used and not self._spoken_for(operation.key, str(operation.value)):
+                    yield number
+                    break
+
+    def _spoken_for(self, key: str, value: str) -> bool:
+        """Whether every put of this value left is needed for revisions that show it."""
+        needed = self.reserved.get((key, value), 0)
+        return bool(needed) and len(self.writers[key, value]) <= needed
+
+    def _rank(self, key: str, version: Version | None, revision: int) -> int:
+        """0: something observed calls for this change; 1: nothing speaks against it; 2: only if more follows;
+        3: ruled out."""
+        fact = self.facts.next_fact(key, revision)
+        if fact is None:
+            return 1
+        seen_at, create, mod, number = fact
+        if number < 0:  # it was there
+            again = key in self.may_put or self.facts.known_writes(key, revision, seen_at)
+            return 3 if version is None and not again else 1
+        if version is None:
+            if number == 0:
+                return 0 if self.facts.known_writes(key, revision, seen_at) == 0 else 1
+            return 3 if create <= revision else 1
+        if number == 0:
+            return 2 if seen_at > revision else 3
+        if mod < revision:
+            return 3
+        if mod == revision:
+            return 0 if (version[1], version[3]) == (create, number) else 3
+        if create > revision:
+            return 2
+        if version[1] != create:
+            return 3
+        missing = number - version[3] + 1 - self.facts.known_writes(key, revision, mod)
+        if missing <= 0 or missing > self.facts.gaps_between(revision, mod):
+            return 3
+        return 0
+
+    def _strangers(self, revision: int, evidence: dict[str, str | None] | None) -> Iterator[Candidate]:
+        """What somebody outside the history may have done: what is in evidence, else an unseen change."""
+        if evidence is not None:
+            effects = [
+                (key, None if value is None else self._next(key, value, revision))
+                for key, value in sorted(evidence.items())
+            ]
+            yield None, [(key, new) for key, new in effects if new is not None or key in self.store]
+            return
+        for key in sorted(self.store):
+            if self._rank(key, None, revision) == 0:
+                yield None, [(key, None)]
+        yield None, []
+        for key in sorted(self.facts.by_key):
+            version = self._next(key, "", revision)
+            if self._rank(key, version, revision) == 0:
+                yield None, [(key, version)]
+
+    def _next(self, key: str, value: str, revision: int) -> Version:
+        before = self.store.get(key)
+        return value, before[1] if before else revision, revision, before[3] + 1 if before else 1, 0
+
+
+def _shows(effects: Effects, evidence: dict[str, str | None]) -> bool:
+    did = {key: None if version is None else version[0] for key, version in effects}
+    return all(key in did and did[key] == value for key, value in evidence.items())
+
+
+def _puts(request: Request) -> Iterator[tuple[str, str]]:
+    """The keys that a request may set, and to what; "" when it keeps what was there."""
+    if request.f == "put":
+        yield request.key, "" if request.keep in ("value", "both") else request.value
+    elif request.txn is not None:
+        for step in (*request.txn.then, *request.txn.otherwise):
+            yield from _puts(step)
+
+
+def _telling(facts: Facts) -> frozenset[tuple[str, str]]:
+    """Ranges in which somebody compares values, or keeps them: a later revision tells which there was."""
+    reads = (operation for part in facts.reads.values() for operation in part)
+    requests = [request_of(o) for o in (*facts.unknown, *facts.written.values(), *reads) if o.f != "revoke"]
+    spans: set[tuple[str, str]] = set()
+    while requests:
+        request = requests.pop()
+        if request.keep in ("value", "both"):
+            spans.add((request.key, ""))
+        if request.txn is not None:
+            spans.update((one.key, one.range_end) for one in request.txn.compare if one.target == "value")
+            requests += (*request.txn.then, *request.txn.otherwise)
+    return frozenset(spans)

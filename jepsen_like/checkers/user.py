@@ -1,0 +1,23 @@
+"""Workloads of users judge themselves: what they complained about is the verdict."""
+
+from __future__ import annotations
+
+from ..history.format import History
+from .verdict import Verdict
+
+__all__ = ["check_own"]
+
+
+def check_own(history: History) -> Verdict:
+    """Invalid with the first complaint; unknown unless the last check was made and answered."""
+    operations = sorted(history.operations, key=lambda operation: operation.invoke)
+    total = len(operations)
+    for place, operation in enumerate(operations):
+        if operation.outcome == "ok" and operation.error:
+            reason = f"{operation.f} of process {operation.process} found: {operation.error}"
+            return Verdict(
+                verdict="invalid", checker="own", reason=reason, core=(operation,), checked=place, total=total
+            )
+    if not any(operation.f == "check" and operation.outcome == "ok" for operation in operations):
+        return Verdict(verdict="unknown", checker="own", reason="check(db) got no answer", total=total)
+    return Verdict(verdict="valid", checker="own", checked=total, total=total)

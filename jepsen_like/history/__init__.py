@@ -1,0 +1,1 @@
+"""Operation histories: the data model, file formats, readers and text timelines."""

@@ -1,0 +1,152 @@
+"""Read EDN, the notation of Jepsen histories, with line numbers and Clojure's equality.
+
+The tokens come from the ``edn_format`` library. Its parser is not used: it reports no positions, fails on the
+record tags that Jepsen prints, keeps the last of two duplicate map keys, and returns Python values, for which
+``1 == 1.0 == True``.
+
+Source: github.com/edn-format/edn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from edn_format import EDNDecodeError
+from edn_format.edn_lex import lex
+
+from .format import Term
+
+__all__ = ["Form", "Map", "parse", "to_text"]
+
+_CLOSING: Final = {
+    "VECTOR_START": "VECTOR_END", "LIST_START": "LIST_END", "MAP_START": "MAP_OR_SET_END",
+    "SET_START": "MAP_OR_SET_END",
+}  # fmt: skip
+_PREFIXES: Final = frozenset({"TAG", "MAP_NAMESPACE_TAG"})
+_PUNCTUATION: Final = frozenset({*_CLOSING, *_CLOSING.values(), *_PREFIXES, "DISCARD_TAG", "CARET"})
+_DELIMITERS: Final = frozenset(' \t\n,;"()[]{}')
+_DEPTH_MAX: Final = 100
+
+
+class Map(NamedTuple):
+    """An EDN map. ``fields`` is keyed by the ``to_text`` of each key; ``tag`` is "" without a record tag."""
+
+    fields: dict[str, Form]
+    line: int
+    tag: str = ""
+
+
+#: nil, an integer, a string, a vector or list, a map, or any other value as a ``Term``.
+Form: TypeAlias = "int | str | list[Form] | Map | Term | None"
+
+
+class _Token(NamedTuple):
+    kind: str
+    value: Any
+    line: int
+
+
+def parse(text: str, first_line: int = 1) -> list[Form]:
+    """Return the top-level forms of ``text``, whose lines end in LF and count from ``first_line``.
+
+    Raises:
+        ValueError: the text is not EDN or ends inside a form. The message starts with the line.
+    """
+    return _forms(_tokens(text, first_line), None, 0)
+
+
+def to_text(form: Form) -> str:
+    """Return a canonical text: two forms have the same text exactly when Clojure considers them equal."""
+    if form is None:
+        return "nil"
+    if isinstance(form, str):
+        return '"' + form.replace("\\", "\\\\").replace('"', '\\"') + '"'
+    if isinstance(form, list):
+        return f"[{' '.join(map(to_text, form))}]"
+    if isinstance(form, Map):
+        entries = sorted(f"{key} {to_text(value)}" for key, value in form.fields.items())
+        return f"{form.tag}{{{', '.join(entries)}}}"
+    return repr(form)
+
+
+@cache
+def _lexer() -> Any:
+    return lex()
+
+
+def _tokens(text: str, line: int) -> Iterator[_Token]:
+    lexer, counted = _lexer().clone(), 0
+    lexer.input(text)
+    try:
+        for token in lexer:
+            line += text.count("\n", counted, token.lexpos)
+            counted, following = token.lexpos, text[lexer.lexpos : lexer.lexpos + 1]
+            if token.type not in _PUNCTUATION and following and following not in _DELIMITERS:
+                raise ValueError  # the lexer would split "007" or "1x" into several values
+            yield _Token(token.type, token.value, line)
+    except (EDNDecodeError, ValueError, ArithmeticError):
+        line += text.count("\n", counted, lexer.lexpos)
+        shown = text[text.rfind("\n", 0, lexer.lexpos) + 1 :].partition("\n")[0]
+        raise ValueError(f"line {line}: invalid EDN in {shown[:200]!r}") from None
+
+
+def _forms(tokens: Iterator[_Token], opening: _Token | None, depth: int) -> list[Form]:
+    """Read forms up to the bracket that closes ``opening``, or to the end of the text if that is None."""
+    forms: list[Form] = []
+    for token in tokens:
+        if opening is not None and token.kind == _CLOSING[opening.kind]:
+            return forms
+        if token.kind == "DISCARD_TAG":
+            _form(tokens, _after(tokens, token), depth + 1)
+        else:
+            forms.append(_form(tokens, token, depth + 1))
+    if opening is not None:
+        raise ValueError(
+            f"line {opening.line}: {opening.value!r} is never closed; the input may be truncated"
+        )
+    return forms
+
+
+def _after(tokens: Iterator[_Token], prefix: _Token) -> _Token:
+    token = next(tokens, None)
+    if token is None:
+        raise ValueError(f"line {prefix.line}: the input ends after a tag; it may be truncated")
+    return token
+
+
+def _form(tokens: Iterator[_Token], token: _Token, depth: int) -> Form:
+    if depth > _DEPTH_MAX:
+        raise ValueError(f"line {token.line}: more than {_DEPTH_MAX} levels of nesting")
+    if token.kind in _PREFIXES:
+        tag = f"#{token.value}" if token.kind == "TAG" else f"#:{token.value}"
+        form = _form(tokens, _after(tokens, token), depth + 1)
+        return form._replace(tag=tag + form.tag) if isinstance(form, Map) else Term(f"{tag} {to_text(form)}")
+    if token.kind in _CLOSING:
+        forms = _forms(tokens, token, depth)
+        if token.kind == "SET_START":
+            return Term(f"#{{{' '.join(sorted(map(to_text, forms)))}}}")
+        return _map(forms, token.line) if token.kind == "MAP_START" else forms
+    if token.kind in _PUNCTUATION:
+        raise ValueError(f"line {token.line}: unexpected {token.value!r}")
+    return _atom(token)
+
+
+def _map(forms: list[Form], line: int) -> Map:
+    fields = dict(zip(map(to_text, forms[::2]), forms[1::2], strict=False))
+    if 2 * len(fields) != len(forms):
+        raise ValueError(f"line {line}: a map has a duplicate key or a key without a value")
+    return Map(fields, line)
+
+
+def _atom(token: _Token) -> Form:
+    value = token.value
+    if value is None or type(value) in (int, str):
+        form: Form = value
+        return form
+    if isinstance(value, bool):
+        return Term(str(value).lower())
+    if token.kind in ("KEYWORD", "SYMBOL", "RATIO") or isinstance(value, float):
+        return Term(str(value))
+    return Term(f"\\{value}" if isinstance(value, str) else f"{value.normalize()}M")  # character or decimal

@@ -1,0 +1,319 @@
+"""Read recorded histories: Tercet's (CBOR, JSON lines), Jepsen logs, and EDN (Jepsen, Knossos, Porcupine).
+
+A reader never guesses: input that it does not understand raises ``ValueError`` with the line. Jepsen's
+formats follow Jepsen's rules. ``:fail`` means that the operation did not take place, so a failed cas says
+nothing about the register. ``:info``, or no completion, means that it may take effect at any later time.
+Operations of the nemesis are ignored. The position of an event in the file is its time.
+
+Source: the docstrings of ``knossos.history``, ``jepsen.independent`` and ``jepsen.util/op->str``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from .cbor_seq import is_sequence
+from .edn import Form, Map, parse, to_text
+from .format import Header, History, Operation, Scalar, Term, Validator, Value, decode, decode_lines
+
+__all__ = ["FORMATS", "INCOMPLETE", "detect", "read_history", "scalar"]
+
+FORMATS: Final = ("cbor", "tercet", "jepsen", "edn")
+#: Starts the ``error`` of an operation that the file never completes.
+INCOMPLETE: Final = "no completion for the invocation"
+
+#: The model that each supported ``:f`` belongs to.
+_MODELS: Final = {
+    "read": "cas-register", "write": "cas-register", "cas": "cas-register",
+    "get": "kv", "put": "kv", "append": "kv",
+}  # fmt: skip
+_READS: Final = ("read", "get")
+_TYPES: Final = ("invoke", "ok", "fail", "info")
+_NEMESIS: Final = Term(":nemesis")
+
+_LOGGER: Final = r"\bjepsen\.(?:util|print)(?::| +-)?\s+"
+#: PROCESS TYPE F VALUE [ERROR], after the logger's prefix (console, jepsen.log) or alone (history.txt).
+_LOG_EVENT: Final = re.compile(rf"(.*?{_LOGGER})??\s*(\d+|:nemesis)\s+(:\S+)\s+(\S+)\s+(\S.*)")
+#: Remains of an event. A line that has them but is not an event is damaged, or in an unknown layout.
+_LOG_REMAINS: Final = re.compile(
+    rf"{_LOGGER}(?:[\d:]|\S*\s+:)|(?<!:type)\s:(?:{'|'.join(_TYPES)})\s+:(?:{'|'.join(_MODELS)})\b"
+)
+_LOG_TEST_START: Final = re.compile(r"\bjepsen\.core\b.*(?:Running test|Relative time begins now)")
+_LOG_START: Final = re.compile(rb"\bjepsen\.[a-z]|^[ \t]*(?:\d+|:nemesis)\s+:[a-z]+\s+:", re.MULTILINE)
+_EDN_START: Final = re.compile(rb"(?:[\s,]|;[^\n]*\n)*+[\[(]?(?:[\s,]|;[^\n]*\n)*+(?:#[\w.]+\s*)?\{\s*:")
+_BOM: Final = b"\xef\xbb\xbf"
+
+
+class _Event(NamedTuple):
+    """An invocation or a completion by a client. ``key`` is None in a history of a single object."""
+
+    line: int
+    process: int
+    type: str
+    f: str
+    value: Form
+    key: Form = None
+
+
+def detect(data: bytes) -> str:
+    """Return the format of a recording, one of ``FORMATS``; raise ``ValueError`` if it has none of them."""
+    if is_sequence(data):
+        return "cbor"
+    data = data.removeprefix(_BOM)
+    if not data.strip():
+        raise ValueError("the file is empty")
+    if _EDN_START.match(data):
+        return "edn"
+    if data.lstrip().startswith(b"{"):
+        return "tercet"
+    if _LOG_START.search(data):
+        return "jepsen"
+    raise ValueError("line 1: not a history: need a CBOR sequence, JSON lines, a Jepsen log, or EDN maps")
+
+
+def read_history(data: bytes, format: str | None = None, validate: Validator | None = None) -> History:
+    """Read a recording.
+
+    Args:
+        format: one of ``FORMATS``; None detects it.
+        validate: called with the header and each operation; its ``ValueError`` gets the operation's line.
+
+    Raises:
+        ValueError: the data is malformed, truncated or ambiguous. The message names the line or CBOR item.
+    """
+    found = format or detect(data)
+    if found == "cbor":
+        return decode(data, validate)
+    if found == "tercet":
+        return decode_lines(data, validate)
+    if found == "jepsen":
+        return _read_log(_text(data), validate)
+    if found == "edn":
+        return _history(list(_edn_events(_text(data))), validate)
+    raise ValueError(f"unknown format {found!r}: need one of {', '.join(FORMATS)}")
+
+
+def scalar(form: Form) -> Scalar:
+    """Return an EDN form as the value of a register: collections become a ``Term``."""
+    return Term(to_text(form)) if isinstance(form, list | Map) else form
+
+
+def _text(data: bytes) -> str:
+    try:
+        return data.removeprefix(_BOM).decode().replace("\r\n", "\n")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line}: invalid UTF-8") from None
+
+
+def _read_log(text: str, validate: Validator | None) -> History:
+    """Read a Jepsen log. Other log messages are skipped, unless one of them may have been an event."""
+    events: list[_Event] = []
+    skipped: list[int] = []
+    values: dict[str, Form] = {}
+    lines, has_logger = text.split("\n"), re.search(r"\bjepsen\.[a-z]", text) is not None
+    for number, line in enumerate(lines, 1):
+        found = _LOG_EVENT.fullmatch(line)
+        if found is not None and bool(found[1]) == has_logger and not _hides_event(found):
+            events += _log_event(number, found, values)
+        elif line.strip() and (not has_logger or _LOG_REMAINS.search(line)):
+            raise ValueError(f"line {number}: cannot read the operation in {line.strip()[:200]!r}")
+        elif events and _LOG_TEST_START.search(line):
+            raise ValueError(f"line {number}: a second test starts here; check each test's log separately")
+        elif line.strip():
+            skipped.append(number)
+    history = _history(events, validate)
+    for last in {event.process: event for event in events}.values():
+        if last.type == "invoke" and skipped and skipped[-1] > last.line:
+            suspect = next(number for number in skipped if number > last.line)
+            raise ValueError(
+                f"line {last.line}: this invocation has no completion, and line {suspect} is not an "
+                "operation; the log may be damaged or truncated"
+            )
+    if events and events[-1].line == len(lines) and events[-1].type == "ok" and events[-1].f in _READS:
+        read = lines[-1].split()[-1]  # no newline follows, so "1" may be the beginning of "12"
+        if read.isdigit() and any(other != read for other in re.findall(rf"\b{read}\d*", " ".join(values))):
+            raise ValueError(f"line {len(lines)}: no newline follows the value {read}; it may be truncated")
+    return history
+
+
+def _hides_event(found: re.Match[str]) -> bool:
+    """Return whether the text around an event has parts of another one, as when a newline is lost."""
+    return any(_LOG_REMAINS.search(part or "") for part in (found[1], found[5]))
+
+
+def _log_event(line: int, found: re.Match[str], values: dict[str, Form]) -> list[_Event]:
+    """Return the event of a log line, or nothing for the nemesis. ``values`` caches parsed values by text."""
+    process = _NEMESIS if found[2] == ":nemesis" else int(found[2])
+    type_, f, rest = Term(found[3]), Term(found[4]), found[5].strip()
+    if process == _NEMESIS or type_.text in (":fail", ":info"):  # the rest may be any error message
+        return _client_event(line, process, type_, f, {})
+    if rest not in values:
+        forms = parse(rest, line)
+        if len(forms) != 1:
+            raise ValueError(f"line {line}: need one value, got {rest[:200]!r}")
+        values[rest] = forms[0]
+    return _client_event(line, process, type_, f, {":value": values[rest]})
+
+
+def _edn_events(text: str) -> Iterator[_Event]:
+    """Yield the client events of a series of maps, or of one vector or list of maps."""
+    forms = parse(text)
+    if len(forms) == 1 and isinstance(forms[0], list):
+        forms = forms[0]
+    line, last_index = 1, None
+    for form in forms:
+        if not isinstance(form, Map):
+            raise ValueError(f"line {line} or later: need an operation map, got {to_text(form)[:200]}")
+        line, fields = form.line, form.fields
+        if not fields.keys() >= {":process", ":type", ":f"}:
+            raise ValueError(f"line {line}: need :process, :type and :f, got {to_text(form)[:200]}")
+        if isinstance(index := fields.get(":index"), int) and index >= 0:
+            if last_index is not None and index <= last_index:
+                raise ValueError(f"line {line}: :index {index} follows {last_index}; need events in order")
+            last_index = index
+        yield from _client_event(line, fields[":process"], fields[":type"], fields[":f"], fields)
+
+
+def _client_event(line: int, process: Form, type_: Form, f: Form, fields: dict[str, Form]) -> list[_Event]:
+    """Validate one event and return it, or nothing for the nemesis."""
+    kind, name = _keyword(type_), _keyword(f)
+    if kind not in _TYPES:
+        raise ValueError(f"line {line}: unknown :type {to_text(type_)}")
+    if process == _NEMESIS and (kind == "info" or name not in _MODELS):
+        return []
+    if not isinstance(process, int):
+        raise ValueError(f"line {line}: a client's :process must be an integer, got {to_text(process)}")
+    if name not in _MODELS:
+        raise ValueError(f"line {line}: unknown :f {to_text(f)}; supported: {', '.join(_MODELS)}")
+    if ":value" not in fields and (kind == "ok" or (kind == "invoke" and name not in _READS)):
+        raise ValueError(f"line {line}: :{kind} :{name} has no :value")
+    return [_Event(line, process, kind, name, fields.get(":value"), fields.get(":key"))]
+
+
+def _keyword(form: Form) -> str:
+    """Return a keyword's name, or "" for any other form."""
+    return form.text[1:] if isinstance(form, Term) and form.text.startswith(":") else ""
+
+
+def _history(events: list[_Event], validate: Validator | None) -> History:
+    """Pair invocations with completions. Operations are in completion order; incomplete ones come last."""
+    header = Header(model=_MODELS[events[0].f] if events else "cas-register")
+    events = _with_independent_keys(events)
+    keys = _key_names(events)
+    operations: list[Operation] = []
+    pending: dict[int, tuple[_Event, Operation]] = {}
+
+    def add(line: int, operation: Operation) -> None:
+        try:
+            if validate is not None:
+                validate(header, operation)
+        except ValueError as error:
+            raise ValueError(f"line {line}: {error}") from None
+        operations.append(operation)
+
+    for time, event in enumerate(events):
+        where = f"line {event.line}: process {event.process}"
+        if event.type == "invoke":
+            if event.process in pending:
+                earlier = pending[event.process][0].line
+                raise ValueError(f"{where} invokes :{event.f} while line {earlier} is pending")
+            key = keys[to_text(event.key)]
+            pending[event.process] = (
+                event,
+                Operation(event.process, event.f, time, key=key, value=_input(event)),
+            )
+        elif event.process not in pending:
+            raise ValueError(f"{where} completes :{event.f} without an invocation")
+        else:
+            invocation, operation = pending.pop(event.process)
+            if not _completes(event, invocation):
+                raise ValueError(f"{where} completes a different operation than in line {invocation.line}")
+            if event.type == "ok":
+                result = scalar(event.value) if event.f in _READS else None
+                add(event.line, replace(operation, returned=time, outcome="ok", result=result))
+            else:
+                failed = event.type == "fail"
+                add(
+                    invocation.line,
+                    replace(operation, returned=time, outcome="fail") if failed else operation,
+                )
+    for invocation, operation in pending.values():
+        add(invocation.line, replace(operation, error=f"{INCOMPLETE} in line {invocation.line}"))
+    return History(tuple(operations), header=header)
+
+
+def _completes(completion: _Event, invocation: _Event) -> bool:
+    if completion.f != invocation.f:
+        return False
+    if completion.type != "ok":
+        return True
+    same_value = completion.f in _READS or to_text(completion.value) == to_text(invocation.value)
+    return same_value and to_text(completion.key) == to_text(invocation.key)
+
+
+def _input(invocation: _Event) -> Value:
+    if invocation.f in _READS:
+        return None
+    if invocation.f != "cas":
+        return scalar(invocation.value)
+    pair = _pair(invocation.value)
+    if pair is None:
+        raise ValueError(
+            f"line {invocation.line}: :cas needs [expected new], got {to_text(invocation.value)}"
+        )
+    return scalar(pair[0]), scalar(pair[1])
+
+
+def _pair(form: Form) -> tuple[Form, Form] | None:
+    return (form[0], form[1]) if isinstance(form, list) and len(form) == 2 else None
+
+
+def _with_independent_keys(events: list[_Event]) -> list[_Event]:
+    """Split values of the form [key value], as ``jepsen.independent`` writes them, if the history uses them.
+
+    A read invoked with [key nil] or a cas with [key [expected new]] shows that it does. Otherwise a vector is
+    an ordinary value.
+    """
+    pairs = [(event, pair) for event in events if event.type == "invoke" and (pair := _pair(event.value))]
+    keyed = (
+        event
+        for event, (key, value) in pairs
+        if key is not None
+        and (value is None if event.f in _READS else event.f == "cas" and _pair(value) and not _pair(key))
+    )
+    evidence = next(keyed, None)
+    if evidence is None:
+        for event, _ in pairs:
+            if event.f in _READS:
+                raise ValueError(f"line {event.line}: {to_text(event.value)} may be a value or [key value]")
+        return events
+    split = []
+    for event in events:
+        if event.type in ("invoke", "ok"):
+            pair = _pair(event.value)
+            if pair is None or event.key is not None:
+                raise ValueError(
+                    f"line {event.line}: need [key value] as in line {evidence.line}, and no :key; "
+                    f"got {to_text(event.value)}"
+                )
+            event = event._replace(key=pair[0], value=pair[1])
+        split.append(event)
+    return split
+
+
+def _key_names(events: list[_Event]) -> dict[str, str]:
+    """Map the EDN text of each key to a distinct ``Operation.key``: 1 and "1" are different keys."""
+    invocations = [event for event in events if event.type == "invoke"]
+    keyless = [event for event in invocations if event.key is None]
+    if len(keyless) == len(invocations):
+        return {"nil": ""}
+    if keyless:
+        raise ValueError(f"line {keyless[0].line}: this operation has no key, but others have one")
+    keys = {to_text(event.key): event.key for event in invocations}
+    strings = all(isinstance(key, str) for key in keys.values())
+    return {text: str(key) if strings else text for text, key in keys.items()}

@@ -1,0 +1,58 @@
+"""Planted bugs of API 2: V1 and V2 of the bug zoo."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+
+from tercet.core.v2.event_history import PAST_BUCKET
+from tercet.core.v2.store import Row, V2Store
+from tercet.core.v2.values import Event
+from tercet.net.background.v2_expiry import V2Expiry
+
+from .mutation import Mutation, replaced
+
+__all__ = ["MUTATIONS"]
+
+_follow = V2Expiry._follow
+_take_rows = V2Store.take_rows
+
+
+def _follow_what_is_told(self: V2Expiry, events: Sequence[Event], old: bool) -> None:
+    """Renewed keys are counted under their new date, from their old beginning."""
+    _follow(self, [event for event in events if not event.silent], old)
+    for event in events:
+        if event.silent and event.node.key in self._counted:
+            self._counted[event.node.key] = self._node.machine.v2.tree.ends.get(event.node.key, 0)
+
+
+def _v1() -> AbstractContextManager[None]:
+    return replaced(V2Expiry, "_follow", _follow_what_is_told)
+
+
+def _take_rows_without_events(self: V2Store) -> Iterator[Row]:
+    return (row for row in _take_rows(self) if row[0] != PAST_BUCKET)
+
+
+def _v2() -> AbstractContextManager[None]:
+    return replaced(V2Store, "take_rows", _take_rows_without_events)
+
+
+MUTATIONS = (
+    Mutation(
+        "V1",
+        "vip-manager and its kind",
+        "Refreshing a key of API 2 writes a new date, and the leader goes on counting from the old one.",
+        "a key that is renewed before it ends",
+        _v1,
+        world="simulated",
+    ),
+    Mutation(
+        "V2",
+        "etcd 2.x, snapshots",
+        "The last events of API 2 are not on disk: a watch that goes on after a restart misses some.",
+        "a member that dies under writes, and a watch that goes on there",
+        _v2,
+        world="simulated",
+    ),
+)

@@ -1,0 +1,167 @@
+"""Campaigns on a cluster that somebody else runs: nothing is broken, and nothing is left behind.
+
+Clients reach each endpoint through a gRPC proxy of their own, which puts a prefix in front of every key that
+nobody else has. What others write meanwhile is none of the checkers' business but for its revisions.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Generator, Iterable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, cast
+
+import msgspec
+import trio
+
+from tercet.core.errors import Rejected, TercetError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc import Client, Compare, Delete, Get, open_client
+from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.config import MemberConfig
+from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
+from tercet.net.real.world import real_world
+from tercet.sim.engine.seeds import stream
+from tercet.sim.run import Result
+
+from ..campaign.plan import Outcome, Plan, Record, conclude, workload_for, written_out
+from ..campaign.store import save_run
+from ..workloads.kv import PROFILES
+from .load import RealSetting
+from .port_reservation import HOST
+from .processes import require_whole_api
+
+__all__ = ["endpoints_named", "require_observable", "run_observing"]
+
+#: They compact nothing, and ask for nothing that a proxy does not pass on.
+_HARMLESS: Final = ("register", "txn", "append", "watch")
+_NAMED: Final = (*_HARMLESS, "kubernetes")
+_PAUSE_MS: Final = 200  # the longest of a client between two calls
+_FINISH_SECONDS: Final = 30.0
+_COMPARISONS: Final = 5  # of hashes, before they count as different
+_HASH: Final = "/etcdserverpb.Maintenance/HashKV"
+
+
+def endpoints_named(text: str) -> tuple[str, ...]:
+    """Endpoints as URLs, from a list with commas; etcd's words for them, without ``http://``, do, too."""
+    words = [word.strip() for word in text.split(",") if word.strip()]
+    return tuple(word if "://" in word else f"http://{word}" for word in words)
+
+
+def require_observable(plan: Plan) -> None:
+    """``ValueError`` when a plan asks for what nobody may do to a cluster of others."""
+    if plan.faults not in ("all", "none"):
+        raise ValueError(f"--faults {plan.faults}: a cluster that somebody else runs is only observed")
+    if plan.against or plan.mutation:
+        raise ValueError("--endpoints goes with neither --against nor --mutation")
+    if plan.guests:
+        raise ValueError("--guests: they may change what others have, so not with --endpoints")
+    if plan.profile in PROFILES and plan.profile not in _NAMED:
+        raise ValueError(f"--workload {plan.profile}: with --endpoints need {', '.join(_NAMED)}, or a file")
+
+
+def run_observing(plans: Iterable[Plan], folder: Path) -> Generator[Outcome, None, None]:
+    """Carry out plans one after the other on ``plan.endpoints``; those that are not valid are kept."""
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "campaign.jsonl").open("wb") as lines:
+        for plan in plans:
+            outcome, record = trio.run(_observe, _peaceful(plan))
+            if outcome.verdict != "valid":
+                save_run(folder / f"seed-{plan.seed}", outcome, record)
+            lines.write(msgspec.json.encode(outcome) + b"\n")
+            lines.flush()
+            yield outcome
+
+
+def _peaceful(plan: Plan) -> Plan:
+    return written_out(
+        msgspec.structs.replace(
+            plan,
+            profile=plan.profile or stream(plan.seed, "observe").choice(_HARMLESS),
+            pause_ms=plan.pause_ms or _PAUSE_MS,
+            schedule=(),
+            sizes={},
+        )
+    )
+
+
+async def _observe(plan: Plan) -> tuple[Outcome, Record]:
+    workload, problems = workload_for(plan), list[str]()
+    began, used = time.monotonic_ns(), time.process_time()
+    prefix = f"tercet/{secrets.token_hex(8)}/".encode()
+    world = real_world("observer", write_log=lambda line: None)
+    async with open_client(world, plan.endpoints) as client:
+        await require_whole_api(client, plan.profile, prefix)
+    async with open_client(world, plan.endpoints) as client, trio.open_nursery() as nursery:
+        revision = (await client.get(prefix)).header.revision
+        version = (await client.status()).version
+        workload.recorder.header = msgspec.structs.replace(
+            workload.recorder.header, closed=False, start_revision=revision
+        )
+        urls = [await _own_proxy(nursery, url, prefix) for url in plan.endpoints]
+        try:
+            stop = trio.Event()
+            async with trio.open_nursery() as clients:
+                for number in range(plan.clients):
+                    setting = RealSetting(lambda: tuple(urls), number, plan.clients, stop, began)
+                    clients.start_soon(workload.client, cast(Any, setting))
+                await trio.sleep(plan.seconds)
+                stop.set()
+                clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
+            problems += await _differences(client, plan.endpoints)
+        finally:
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + _FINISH_SECONDS):
+                await _remove(client, prefix)
+        nursery.cancel_scope.cancel()
+    spent = (time.monotonic_ns() - began) / 1e9
+    result = Result(
+        seed=plan.seed, nodes=len(plan.endpoints), digest="", virtual_seconds=spent,
+        cpu_seconds=time.process_time() - used, operations=workload.operations, events=0, faults_fired={},
+        points={}, problems=problems, schedule=(), bands=[], compactions=[], offices=[],
+    )  # fmt: skip
+    outcome, record = conclude(plan, workload, result)
+    return msgspec.structs.replace(outcome, version=version), record
+
+
+async def _remove(client: Client, prefix: bytes) -> None:
+    """Delete all keys behind a prefix; one by one, as Kubernetes does, where that is the only way."""
+    end = prefix_end(prefix)
+    try:
+        await client.delete(prefix, range_end=end)
+    except Rejected:
+        for one in (await client.get(prefix, range_end=end)).kvs:
+            unchanged = Compare.mod_revision(one.key, "=", one.mod_revision)
+            await client.txn((unchanged,), (Delete(one.key),), (Get(one.key),))
+
+
+async def _own_proxy(nursery: trio.Nursery, url: str, prefix: bytes) -> str:
+    """Where an endpoint can be reached with all keys behind a prefix."""
+    front = MemberConfig(listen_client_urls=(f"http://{HOST}:0",))
+    config = ProxyConfig(endpoints=(url,), namespace=prefix, front=front)
+    world = real_world("proxy", write_log=lambda line: None)
+    running = await nursery.start(partial(run_proxy, world, config))
+    return f"http://{running.address}"
+
+
+async def _differences(client: Client, endpoints: tuple[str, ...]) -> list[str]:
+    """Whether members that have compacted equally far hold different keys at one revision."""
+    found: dict[str, tuple[int, int]] = {}
+    for _ in range(_COMPARISONS):
+        at = (await client.get(b"\0", limit=1)).header.revision
+        found = {}
+        for url in endpoints:
+            async with open_client(client.world, (url,)) as member:
+                try:
+                    asked = rpc.HashKVRequest(revision=at)
+                    answer = await member.call(_HASH, asked, rpc.HashKVResponse.FromString)
+                except TercetError:
+                    continue  # it lags, or may not be asked
+                found[url] = answer.compact_revision, answer.hash
+        compacted = {revision for revision, _ in found.values()}
+        if len(compacted) != 1 or len(set(found.values())) == 1:
+            return []
+        await trio.sleep(1)
+    said = ", ".join(f"{url} hash {value:08x}" for url, (_, value) in found.items())
+    return [f"data differ at revision {at}: {said}"]

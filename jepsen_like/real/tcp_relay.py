@@ -1,0 +1,110 @@
+"""A relay before a port of loopback, which sees every piece of every connection, and may hold it or cut."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, TypeAlias
+
+import trio
+
+from .port_reservation import HOST
+
+__all__ = ["Line", "Passage", "Relay"]
+
+#: Asked for each piece of one connection, with whether it goes towards the port; False cuts the connection.
+Passage: TypeAlias = Callable[[bytes, bool], Awaitable[bool]]
+
+_ENDED: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+_RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: closing sends a reset
+_BACKLOG: Final = 128
+
+
+class Relay:
+    """Passes on what clients of one port send and get; ``run`` serves.
+
+    Args:
+        port: where the server listens.
+        passage: makes the judge of a new connection.
+    """
+
+    def __init__(self, port: int, passage: Callable[[], Passage]) -> None:
+        self._server_port = port
+        self._passage = passage
+        self._listening = socket.create_server((HOST, 0), backlog=_BACKLOG)
+        self._listening.setblocking(False)
+        #: Where clients must dial.
+        self.port: int = self._listening.getsockname()[1]
+        self.lines: dict[Line, None] = {}  # that are open
+
+    async def run(self) -> None:
+        """Serve until cancelled; once."""
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._listening))
+        await trio.serve_listeners(self._serve, [listener])
+
+    async def _serve(self, client: trio.SocketStream) -> None:
+        line = Line(client, self._passage())
+        self.lines[line] = None
+        try:
+            await line.carry(self._server_port)
+        finally:
+            del self.lines[line]
+
+
+class Line:
+    """One connection. The port is dialled when the client has said something that may pass."""
+
+    def __init__(self, client: trio.SocketStream, passage: Passage) -> None:
+        self.passage = passage
+        self._client = client
+        self._server: trio.SocketStream | None = None
+        self._halved = False
+
+    async def carry(self, port: int) -> None:
+        """Pass on in both directions until one end closes."""
+        with suppress(*_ENDED):
+            async with self._client:
+                first = bytes(await self._client.receive_some())
+                if not first or not await self.passage(first, True):
+                    return
+                self._server = server = await trio.open_tcp_stream(HOST, port)
+                async with server:
+                    await server.send_all(first)
+                    async with trio.open_nursery() as nursery:
+                        nursery.start_soon(self._pass, self._client, server, True, nursery.cancel_scope)
+                        await self._pass(server, self._client, False, nursery.cancel_scope)
+
+    async def _pass(
+        self, source: trio.SocketStream, target: trio.SocketStream, forth: bool, scope: trio.CancelScope
+    ) -> None:
+        with suppress(*_ENDED):
+            async for data in source:
+                if not await self.passage(bytes(data), forth):
+                    break
+                await target.send_all(data)
+        if self._halved and source.socket.fileno() < 0:
+            return  # the other end does not know yet; what it says next is answered with a reset
+        if self._halved:
+            _reset(source)
+        scope.cancel()
+
+    def reset(self) -> None:
+        """Reset it at both ends."""
+        for stream in (self._client, self._server):
+            if stream is not None:
+                _reset(stream)
+
+    def halve(self, *, client: bool) -> None:
+        """Reset it at one end, the client's or the server's; the other hears of it once it speaks."""
+        stream = self._client if client else self._server
+        if stream is not None and self._server is not None:
+            self._halved = True
+            _reset(stream)
+
+
+def _reset(stream: trio.SocketStream) -> None:
+    if stream.socket.fileno() >= 0:
+        stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+        stream.socket.close()

@@ -1,0 +1,82 @@
+"""What an administrator's tools do while clients work: compact, compare the members' hashes, take a snapshot.
+
+A snapshot is read back and recorded as a stale read of everything, because that is what it is.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from tercet.core.errors import TercetError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc import open_client
+from tercet.sim.faults.operator import LOGIN, ask, logged_in
+
+from ..history.format import Answer, Operation
+from .recorder import Recorder
+
+if TYPE_CHECKING:
+    from tercet.net.client.rpc import Client
+    from tercet.sim.run import Setting
+
+__all__ = ["keep_up"]
+
+_PAUSE_MS: Final = 1500
+_CALL_SECONDS: Final = 2.0
+
+
+async def keep_up(recorder: Recorder, setting: Setting) -> None:
+    """Do one thing after the other until ``setting.stop``, and compare hashes once more then."""
+    draw = setting.world.rng.stream("upkeep")
+    async with setting.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
+        tools = _Tools(recorder, setting, client, draw)
+        while not setting.stop.is_set():
+            await setting.world.clock.sleep(draw.randrange(1, _PAUSE_MS) / 1000)
+            await draw.choice((tools.compact, tools.hashes, tools.hashes))()
+        await tools.hashes()
+
+
+class _Tools:
+    def __init__(self, recorder: Recorder, setting: Setting, client: Client, draw: Any) -> None:
+        self.recorder, self.setting, self.client, self.draw = recorder, setting, client, draw
+
+    async def _revision(self) -> int:
+        """The newest; 0 when nobody says."""
+        try:
+            found = await logged_in(self.client, lambda: self.client.get(b"\0", limit=1))
+        except TercetError:
+            return 0
+        return int(found.header.revision)
+
+    async def compact(self) -> None:
+        """Forget what is older than some revision, mostly a recent one; now and then ask for nonsense."""
+        draw, revision = self.draw, await self._revision()
+        if not revision:
+            return
+        at = max(revision - draw.choice((0, 1, 5, 50, 200, -1000)), 1)
+        request = rpc.CompactionRequest(revision=at, physical=draw.random() < 0.5)
+        asked = Operation(self.setting.number, "compact", 0, at=at)
+        if await self.recorder.call(asked, partial(self._compact, request), self.setting.now):
+            self.recorder.oldest = at
+
+    async def _compact(self, request: rpc.CompactionRequest) -> Answer:
+        done = await ask(self.client, "KV/Compact", request)
+        return Answer(done.header.revision)
+
+    async def hashes(self) -> None:
+        """Ask every member for the hash of the same revision."""
+        at = await self._revision()
+        if self.draw.random() < 0.5:
+            at = max(at - self.draw.randrange(20), 0)
+        for url in self.setting.endpoints if at else ():
+            one = open_client(self.setting.world, (url,), request_timeout=_CALL_SECONDS, login=LOGIN)
+            async with one as member:
+                asked = Operation(self.setting.number, "hash", 0, at=at, member=url)
+                await self.recorder.call(asked, partial(_hash, member, at), self.setting.now)
+
+
+async def _hash(member: Client, at: int) -> tuple[int | str | None, ...]:
+    """The hash, the compaction and the revision that it speaks for, and the member's newest revision."""
+    found = await ask(member, "Maintenance/HashKV", rpc.HashKVRequest(revision=at))
+    return found.hash, found.compact_revision, found.hash_revision, found.header.revision

@@ -1,0 +1,199 @@
+"""The client library over the JSON gateway: calls in HTTP/1.1, streams through WebSockets or line by line.
+
+A ``GatewayConnection`` stands where the client has its gRPC connection otherwise, so whatever is made with a
+client (watches, leases, the recipes of the library) can ask the gateway, and is judged as ever. Requests
+follow each other on one connection that is kept, and do not wait for answers.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import h11
+import msgspec
+import trio
+from google.protobuf.json_format import MessageToJson, ParseDict
+
+from tercet.core.rpc_errors import Status
+from tercet.core.wire.proto import machines_pb2 as machines
+from tercet.core.wire.services import METHODS
+from tercet.net.client.rpc import Client
+from tercet.net.client.rpc.batcher import CALL
+from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
+from tercet.net.server.gateway.gateway import ROUTES
+from tercet.net.world import Connection, World
+
+from .gateway_stream import GatewayStream, headers_of
+from .http_variants import READ_BYTES, send_bit_by_bit, written
+
+if TYPE_CHECKING:
+    from tercet.net.client.rpc.connection import GrpcConnection
+    from tercet.sim.run import Setting
+
+__all__ = ["GatewayClient", "by_gateway"]
+
+_PATHS: Final = {method: f"/v3{path}" for path, method in reversed(tuple(ROUTES.items()))}
+#: Their answers may take long, and hold up what was asked after them.
+_WAITING: Final = ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign")
+
+
+class GatewayClient(Client):
+    """A client that asks the gateways of its endpoints.
+
+    Args:
+        like: the client whose machine, endpoints and timeout it takes.
+        login: see ``open_client``.
+    """
+
+    def __init__(self, like: Client, login: tuple[str, str] | None = None) -> None:
+        super().__init__(like.world, like.endpoints, request_timeout=like.request_timeout, login=login)
+        self._range_streams = False  # the gateway has none
+
+    def _speak(self, connection: Connection, authority: str) -> GrpcConnection:
+        return cast("GrpcConnection", GatewayConnection(self.world, connection, authority))
+
+    async def command(self, machine: str, method: str, arguments: str) -> str:
+        """As ``Client.command``, alone."""
+        request = machines.CallRequest(machine=machine, method=method, arguments=arguments)
+        return (await self.call(CALL, request, machines.CallResponse.FromString)).result
+
+
+class _Setting:
+    """A client's setting, but for the clients that it gives."""
+
+    def __init__(self, setting: Setting) -> None:
+        self._setting = setting
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._setting, name)
+
+    def client(
+        self,
+        endpoint: int | None = None,
+        request_timeout: float = 5.0,
+        login: tuple[str, str] | None = None,
+    ) -> Client:
+        return GatewayClient(self._setting.client(endpoint, request_timeout), login)
+
+
+def by_gateway(setting: Setting) -> Setting:
+    """The same setting, with clients that ask the gateways."""
+    return cast("Setting", _Setting(setting))
+
+
+class GatewayConnection:
+    """What a client uses of a ``GrpcConnection``. ``run`` must run for anything to arrive."""
+
+    def __init__(self, world: World, connection: Connection, authority: str) -> None:
+        self.usable = True
+        self._world = world
+        self._connection = connection
+        self._authority = authority
+        self._draw = world.rng.stream("gateway")
+        self._line: deque[_Exchange] = deque()  # whose answers are to come, in this order
+        self._sending = trio.Lock()
+
+    async def unary(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
+        """As ``GrpcConnection.unary``."""
+        if not self.usable:
+            raise NotProcessed("the connection has been closed")
+        if path in _WAITING:
+            self.usable = False  # what comes next would have to wait, too
+        method = METHODS[path]
+        body = MessageToJson(method.request.FromString(message), indent=None).encode()
+        exchange = _Exchange()
+        headers = headers_of(self._authority, metadata)
+        bits = written(self._draw, exchange.http, "POST", _PATHS[path], headers, body)
+        try:
+            await self._send(exchange, bits)
+            await exchange.ended.wait()
+        finally:
+            exchange.ended.set()  # nobody waits any more
+            self._close_if_idle()
+        if exchange.lost:
+            raise ConnectionLost(exchange.lost)
+        # Some servers have none. A gateway's own 404, for a lease or a member that is not there, is JSON.
+        if exchange.status == 404 and not exchange.body.startswith(b"{"):
+            raise rpc_error(Status.UNIMPLEMENTED, "there is no JSON gateway")
+        answer = msgspec.json.decode(exchange.body)
+        if exchange.status != 200:
+            raise rpc_error(answer["code"], answer["message"])
+        return bytes(ParseDict(answer, method.response()).SerializeToString())
+
+    async def _send(self, exchange: _Exchange, bits: list[bytes]) -> None:
+        async with self._sending:
+            self._line.append(exchange)
+            try:
+                await send_bit_by_bit(self._world.clock, self._connection, bits)
+            except (OSError, trio.ClosedResourceError) as problem:
+                self.close(str(problem) or "closed")
+            except trio.Cancelled:
+                self.close("a request was cut off")
+                raise
+
+    def start(self, path: str, metadata: tuple[tuple[str, str], ...] = ()) -> GatewayStream:
+        """As ``GrpcConnection.start``, on a connection of its own."""
+        return GatewayStream(self._world, self._authority, METHODS[path], _PATHS[path], metadata)
+
+    async def run(self) -> None:
+        """Receive until the connection ends; then every open call has ended, too."""
+        reason = "closed by the member"
+        try:
+            while data := await self._connection.receive(READ_BYTES):
+                while data:
+                    if not self._line:
+                        raise ValueError(f"{self._authority} answered what nobody has asked: {data[:200]!r}")
+                    data, whole = self._line[0].take(data)
+                    if whole:
+                        self._line.popleft()
+                self._close_if_idle()
+        except (OSError, trio.ClosedResourceError) as problem:
+            reason = str(problem) or "closed"
+        finally:
+            self.close(reason)
+
+    def retire(self) -> None:
+        """Take no more calls; close once those that are open have ended."""
+        self.usable = False
+        self._close_if_idle()
+
+    def _close_if_idle(self) -> None:
+        if not self.usable and all(exchange.ended.is_set() for exchange in self._line):
+            self.close("retired")
+
+    def close(self, reason: str) -> None:
+        """Close at once; the outcome of open calls is unknown."""
+        self.usable = False
+        self._connection.close()
+        while self._line:
+            self._line.popleft().lose(reason)
+
+
+class _Exchange:
+    """One request and what comes back. ``ended``: all of it, nothing more will, or nobody waits for it."""
+
+    def __init__(self) -> None:
+        self.http = h11.Connection(h11.CLIENT)
+        self.status = 0
+        self.body = b""
+        self.lost = ""  # why there is no answer
+        self.ended = trio.Event()
+
+    def lose(self, reason: str) -> None:
+        """There will be no answer."""
+        self.lost = self.lost or reason
+        self.ended.set()
+
+    def take(self, data: bytes) -> tuple[bytes, bool]:
+        """Read on; what belongs to the next answer, and whether this one is whole."""
+        self.http.receive_data(data)
+        while (event := self.http.next_event()) is not h11.NEED_DATA:
+            if isinstance(event, h11.Response):
+                self.status = event.status_code
+            elif isinstance(event, h11.Data):
+                self.body += event.data
+            elif isinstance(event, h11.EndOfMessage):
+                self.ended.set()
+                return self.http.trailing_data[0], True
+        return b"", False

@@ -1,0 +1,202 @@
+"""A streaming call through the JSON gateway, on a connection of its own.
+
+Mostly it is a WebSocket, a JSON object a message. Who has said all with its first message, or may go on
+without another, may as well post it, and is answered line by line.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final
+
+import h11
+import msgspec
+import trio
+from google.protobuf.json_format import MessageToJson, ParseDict
+from wsproto.connection import Connection as Frames
+from wsproto.connection import ConnectionType
+from wsproto.events import CloseConnection, TextMessage
+
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.services import Method
+from tercet.net.client.rpc.errors import ConnectionLost, rpc_error
+from tercet.net.world import Connection, World
+
+from .http_variants import READ_BYTES, Headers, send_bit_by_bit, written
+
+__all__ = ["GatewayStream", "headers_of"]
+
+_POSTED: Final = 0.5  # of those that can be
+_TORN: Final = 0.3  # so many messages come in two frames
+_BROKEN: Final = (OSError, trio.ClosedResourceError)
+_TEXT, _CONTINUED, _LAST = 1, 0, 0x80
+_KEY: Final = "dGhlIHNhbXBsZSBub25jZQ=="
+
+
+def headers_of(authority: str, metadata: tuple[tuple[str, str], ...]) -> Headers:
+    """gRPC metadata as headers."""
+    names = {"token": "Authorization"}
+    return [
+        ("Host", authority),
+        *((names.get(one, f"Grpc-Metadata-{one}"), value) for one, value in metadata),
+    ]
+
+
+class GatewayStream:
+    """What is used of a ``net.client.rpc.connection.Call``. It connects when somebody waits for its
+    messages."""
+
+    def __init__(
+        self, world: World, authority: str, method: Method, path: str, metadata: tuple[tuple[str, str], ...]
+    ) -> None:
+        self.ended = False
+        self.abandoned = False
+        self._world = world
+        self._authority = authority
+        self._method = method
+        self._path = path
+        self._headers = headers_of(authority, metadata)
+        self._draw = world.rng.stream("gateway")
+        self._connection: Connection | None = None
+        self._http = h11.Connection(h11.CLIENT)
+        self._frames: Frames | None = None  # of a WebSocket, once both have shaken hands
+        self._said: list[str] = []  # until then
+        self._unsent = b""
+        self._may_post = True
+        self._texts: deque[str | bytes] = deque()  # received, and not taken yet
+        self._rest = b""  # of a line
+
+    @property
+    def messages(self) -> deque[str | bytes]:
+        """The responses that have arrived and were not received yet, as JSON text."""
+        return self._texts
+
+    # -- sending ----------------------------------------------------------------------------------
+
+    def send(self, message: bytes, *, end: bool = False) -> None:
+        """As ``Call.send``."""
+        request = self._method.request.FromString(message)
+        self._may_post = not self._said and (end or _is_all(request))
+        text = MessageToJson(request, indent=None)
+        if self._frames is None:
+            self._said.append(text)
+        else:
+            self._unsent += self._framed(text)
+            self._flush()
+
+    def _framed(self, text: str) -> bytes:
+        """A message, perhaps in two frames. All the mask's bits are 0, so nothing is changed."""
+        data = text.encode()
+        if self._draw.random() >= _TORN:
+            return _frame(_TEXT | _LAST, data)
+        middle = len(data) // 2
+        return _frame(_TEXT, data[:middle]) + _frame(_CONTINUED | _LAST, data[middle:])
+
+    def _flush(self) -> None:
+        assert self._connection is not None
+        try:
+            self._unsent = self._unsent[self._connection.try_send(self._unsent) :]
+        except _BROKEN:
+            self._unsent = b""  # who reads will notice
+
+    async def _begin(self) -> None:
+        """Connect, and say what there is to say."""
+        host, _, port = self._authority.partition(":")
+        self._connection = connection = await self._world.net.connect(host, int(port))
+        if not self._method.server_streaming or (self._may_post and self._draw.random() < _POSTED):
+            body = "".join(self._said).encode()
+            bits = written(self._draw, self._http, "POST", self._path, self._headers, body)
+            await send_bit_by_bit(self._world.clock, connection, bits)
+            return
+        asking = [
+            ("Connection", "Upgrade"), ("Upgrade", "websocket"),
+            ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", _KEY),
+        ]  # fmt: skip
+        request = h11.Request(method="GET", target=self._path, headers=[*self._headers, *asking])
+        await connection.send_all(
+            (self._http.send(request) or b"") + (self._http.send(h11.EndOfMessage()) or b"")
+        )
+
+    # -- receiving --------------------------------------------------------------------------------
+
+    async def receive(self) -> bytes | None:
+        """As ``Call.receive``."""
+        try:
+            if self._connection is None:
+                await self._begin()
+            while not self._texts and not self.ended:
+                await self._hear()
+        except _BROKEN as problem:
+            self.cancel()
+            raise ConnectionLost(f"{self._authority}: {problem}") from problem
+        if not self._texts:
+            return None
+        answer: dict[str, Any] = msgspec.json.decode(self._texts.popleft())
+        if not self._method.server_streaming:  # a unary response has no envelope
+            if "error" in answer:
+                raise rpc_error(answer["code"], answer["message"])
+            answer = {"result": answer}
+        if "error" in answer:
+            self.cancel()
+            raise rpc_error(answer["error"]["grpc_code"], answer["error"]["message"])
+        return bytes(ParseDict(answer["result"], self._method.response()).SerializeToString())
+
+    async def _hear(self) -> None:
+        """Take what comes next."""
+        assert self._connection is not None
+        data = await self._connection.receive(READ_BYTES)
+        if not data:
+            self.cancel()
+            raise ConnectionLost(f"{self._authority} hung up")
+        if self._frames is None:
+            self._http.receive_data(data)
+            self._read_answer()
+        else:
+            self._frames.receive_data(data)
+            self._read_frames(self._frames)
+        if self._unsent:
+            self._flush()
+
+    def _read_answer(self) -> None:
+        while (event := self._http.next_event()) is not h11.NEED_DATA:
+            if isinstance(event, h11.InformationalResponse) and event.status_code == 101:
+                self._frames = Frames(ConnectionType.CLIENT, trailing_data=self._http.trailing_data[0])
+                self._unsent = b"".join(map(self._framed, self._said))
+                self._read_frames(self._frames)
+                return
+            if isinstance(event, h11.Data):
+                *lines, self._rest = (self._rest + event.data).split(b"\n")
+                self._texts += lines
+            elif isinstance(event, h11.EndOfMessage):
+                self._texts += [self._rest] if self._rest else []
+                self.cancel()
+                return
+
+    def _read_frames(self, frames: Frames) -> None:
+        for event in frames.events():
+            if isinstance(event, TextMessage):
+                self._rest += event.data.encode()
+                if event.message_finished:
+                    self._texts.append(self._rest)
+                    self._rest = b""
+            elif isinstance(event, CloseConnection):
+                self.cancel()
+
+    def cancel(self) -> None:
+        """As ``Call.cancel``; what has come can still be received."""
+        self.ended = True
+        if self._connection is not None:
+            self._connection.close()
+
+
+def _is_all(request: Any) -> bool:
+    """Who asks for this need not say more: a watch that is never asked how far it is."""
+    return isinstance(request, rpc.WatchRequest) and not request.create_request.progress_notify
+
+
+def _frame(kind: int, data: bytes) -> bytes:
+    """A client's frame (RFC 6455); ``kind``: its first byte."""
+    size = len(data)
+    length = bytes([0x80 | size]) if size < 126 else b"\xfe" + size.to_bytes(2, "big")
+    assert size < 1 << 16, "requests of streams are small"
+    return bytes([kind]) + length + bytes(4) + data

@@ -1,0 +1,159 @@
+"""Between histories and the client library: operations become calls, and answers become values.
+
+Keys and values are text in a history and UTF-8 on the wire. A long value is written short: ``"3.17*5000|"``
+stands for that text filled up to 5,000 bytes. It sorts among others as its bytes do.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.jepsen_like.history.format import Answer, Comparison, Kv, Operation, Request, Txn, View
+from tercet.net.client import rpc as net
+from tercet.net.client.rpc import values
+from tercet.net.client.rpc.values import read_get
+
+__all__ = ["bytes_of", "filled", "kv_of", "perform"]
+
+_RANGE: Final = "/etcdserverpb.KV/Range"
+_PUT: Final = "/etcdserverpb.KV/Put"
+_ALL: Final = View()
+_FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
+_SHORT_BYTES: Final = 100  # no value that is written short has fewer
+
+
+async def perform(client: net.Client, asked: Operation) -> Answer:
+    """Make the call that an operation describes.
+
+    Raises:
+        Rejected, OutcomeUnknown: as the client library does.
+        ValueError: an operation that etcd does not have.
+    """
+    key, end = asked.key.encode(), asked.range_end.encode()
+    if asked.f == "put" and asked.keep:  # the library's own method has no word for it
+        message = _put(asked, bytes_of(str(asked.value or ""))).request()
+        return _answer(values.read_put(await client.call(_PUT, message, rpc.PutResponse.FromString)))
+    if asked.f == "put":
+        value = bytes_of(str(asked.value))
+        return _answer(await client.put(key, value, lease=asked.lease, prev_kv=asked.prev_kv))
+    if asked.f == "get":
+        return _answer(await _get(client, asked, asked.view or _ALL))
+    if asked.f == "delete":
+        return _answer(await client.delete(key, range_end=end, prev_kv=asked.prev_kv))
+    if asked.f == "txn" and isinstance(asked.value, Txn):
+        txn = _txn(asked.value, serializable=asked.serializable)
+        return _answer(await client.txn(txn.compares, txn.success, txn.failure))
+    raise ValueError(f"etcd has no operation {asked.f!r} with {asked.value!r}")
+
+
+async def _get(client: net.Client, asked: Operation, view: View) -> net.GetResult:
+    if view.min_mod or view.max_mod or view.min_create or view.max_create:
+        message = _range(asked, view, serializable=asked.serializable).request()
+        answer = await client.call(_RANGE, message, rpc.RangeResponse.FromString, repeatable=True)
+        return read_get(answer)
+    return await client.get(
+        asked.key.encode(),
+        range_end=asked.range_end.encode(),
+        serializable=asked.serializable,
+        revision=asked.at,
+        limit=view.limit,
+        keys_only=view.keys_only,
+        count_only=view.count_only,
+        sort_order=view.order,
+        sort_target=view.target or "key",
+    )
+
+
+def _range(asked: Operation | Request, view: View, *, serializable: bool = False) -> net.Get:
+    return net.Get(
+        asked.key.encode(), asked.range_end.encode(), serializable, asked.at, view.limit, view.keys_only,
+        view.count_only, view.order, view.target or "key", view.max_create, view.min_create, view.min_mod,
+        view.max_mod,
+    )  # fmt: skip
+
+
+def _put(asked: Operation | Request, value: bytes) -> net.Put:
+    keep = asked.keep
+    return net.Put(
+        asked.key.encode(),
+        value,
+        asked.lease,
+        asked.prev_kv,
+        ignore_value=keep in ("value", "both"),
+        ignore_lease=keep in ("lease", "both"),
+    )
+
+
+def _txn(txn: Txn, *, serializable: bool = False) -> values.Txn:
+    return values.Txn(
+        tuple(map(_compare, txn.compare)),
+        tuple(_request(step, serializable) for step in txn.then),
+        tuple(_request(step, serializable) for step in txn.otherwise),
+    )
+
+
+def _compare(guard: Comparison) -> net.Compare:
+    operand = bytes_of(guard.operand) if isinstance(guard.operand, str) else guard.operand
+    field = _FIELDS.get(guard.target, guard.target)
+    return net.Compare(field, guard.key.encode(), guard.relation, operand, guard.range_end.encode())
+
+
+def _request(request: Request, serializable: bool) -> values.Operation:
+    if request.txn is not None:
+        return _txn(request.txn)
+    if request.f == "put":
+        return _put(request, bytes_of(request.value))
+    if request.f == "get":
+        return _range(request, request.view or _ALL, serializable=serializable)
+    return net.Delete(request.key.encode(), request.range_end.encode(), request.prev_kv)
+
+
+def filled(name: str, size: int) -> str:
+    """A long value of ``size`` >= 100 bytes, as a history writes it; ``name`` has no ``*`` in it."""
+    return f"{name}*{size}|"
+
+
+def bytes_of(text: str) -> bytes:
+    """A value as it goes over the wire."""
+    _, star, size = text.partition("*")
+    return _filling(text, int(size[:-1])) if star and size.endswith("|") else text.encode()
+
+
+@lru_cache(256)
+def _filling(text: str, size: int) -> bytes:
+    return text.encode().ljust(size, b"x")
+
+
+def _text_of(value: bytes) -> str:
+    """The text of a value; one that is not what its beginning says is told with what it is instead."""
+    if len(value) < _SHORT_BYTES:
+        return value.decode("utf-8", "backslashreplace")
+    text = value[: value.find(b"|") + 1].decode("utf-8", "backslashreplace")
+    if "*" in text and bytes_of(text) == value:
+        return text
+    return value.decode("utf-8", "backslashreplace")
+
+
+def kv_of(found: net.KeyValue) -> Kv:
+    """A key as histories hold it."""
+    return Kv(
+        found.key.decode("utf-8", "backslashreplace"),
+        _text_of(found.value),
+        found.create_revision,
+        found.mod_revision,
+        found.version,
+        found.lease,
+    )
+
+
+def _answer(result: values.Result) -> Answer:
+    revision = result.header.revision
+    if isinstance(result, net.PutResult):
+        return Answer(revision, kvs=() if result.prev is None else (kv_of(result.prev),))
+    if isinstance(result, net.GetResult):
+        return Answer(revision, kvs=tuple(map(kv_of, result.kvs)), count=result.count, more=result.more)
+    if isinstance(result, net.DeleteResult):
+        return Answer(revision, kvs=tuple(map(kv_of, result.prevs)), count=result.deleted)
+    return Answer(revision, succeeded=result.succeeded, answers=tuple(map(_answer, result.responses)))

@@ -1,0 +1,153 @@
+"""A client of API 2 in small, for any world: one connection, one request at a time."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections import deque
+from types import TracebackType
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import h11
+import msgspec
+import trio
+
+from tercet.core.errors import OutcomeUnknown
+from tercet.net.world import Connection, World
+
+from .http_variants import READ_BYTES, send_bit_by_bit, written
+
+__all__ = ["V2Client", "V2Reply"]
+
+_WITH_BODY = ("PUT", "POST")
+_BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, h11.RemoteProtocolError)
+
+
+class V2Reply(msgspec.Struct, frozen=True):
+    """An answer, or an event of a watch."""
+
+    status: int
+    index: int  # X-Etcd-Index; 0: not said
+    body: Any  # what the JSON says; None: there was none
+
+    @property
+    def node(self) -> dict[str, Any]:
+        """The node of a successful answer."""
+        found: dict[str, Any] = self.body["node"]
+        return found
+
+
+class V2Client:
+    """Speaks to one member, ``host:port``. Use it in ``async with``; it connects when it is first asked.
+
+    ``login``: name and password that go with each request; it may be changed.
+    """
+
+    def __init__(
+        self, world: World, host: str, port: int = 2379, *, login: tuple[str, str] | None = None
+    ) -> None:
+        self._world = world
+        self._host, self._port = host, port
+        self.login = login
+        self._draw = world.rng.stream("manners")
+        self._connection: Connection | None = None
+        self._http = h11.Connection(h11.CLIENT)
+        self._head: Any = None  # of the answer under way
+        self._lines: deque[bytes] = deque()  # of its body, whole ones that nobody took yet
+        self._rest = b""
+
+    async def __aenter__(self) -> V2Client:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Hang up; the next request connects again."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    async def ask(self, method: str, key: str, **fields: str | int) -> V2Reply:
+        """Make a request about a key, with these parameters.
+
+        Raises:
+            OutcomeUnknown: the connection broke; a write may have happened.
+        """
+        await self.begin(method, key, **fields)
+        reply = await self.next()
+        if reply is None:
+            raise OutcomeUnknown("the answer has no content")
+        while await self.next() is not None:
+            pass
+        return reply
+
+    async def begin(self, method: str, key: str, **fields: str | int) -> None:
+        """As ``ask``, for an answer of several lines: ``next`` gives them one by one."""
+        form = urlencode(fields)
+        path = f"/v2/keys{quote(key)}"
+        await self._begin(method, path if method in _WITH_BODY or not form else f"{path}?{form}", form)
+
+    async def page(self, method: str, path: str, body: str = "") -> tuple[int, Any]:
+        """Ask for anything else; the status, and what the JSON says, None: nothing. Raises as ``ask``."""
+        await self._begin(method, path, body)
+        reply = await self.next()
+        while reply is not None and await self.next() is not None:
+            pass
+        return self._head.status_code, None if reply is None else reply.body
+
+    async def _begin(self, method: str, target: str, body: str) -> None:
+        try:
+            await self._send(method, target, body)
+            self._head = await self._event()
+        except _BROKEN as problem:
+            raise self._unknown(problem) from problem
+        self._lines.clear()
+        self._rest = b""
+
+    async def next(self) -> V2Reply | None:
+        """The next line of the answer as soon as it is there; None: that was all. Raises as ``ask``."""
+        head = self._head
+        if not isinstance(head, h11.Response):
+            raise self._unknown("closed without an answer")
+        while not self._lines:
+            try:
+                event = await self._event()
+            except _BROKEN as problem:
+                raise self._unknown(problem) from problem
+            if isinstance(event, h11.EndOfMessage):
+                self._http.start_next_cycle()
+                return None
+            if not isinstance(event, h11.Data):
+                raise self._unknown("the answer broke off")
+            *lines, self._rest = (self._rest + event.data).split(b"\n")
+            self._lines.extend(lines)
+        index = int(dict(head.headers).get(b"x-etcd-index", b"0"))
+        return V2Reply(head.status_code, index, msgspec.json.decode(self._lines.popleft()))
+
+    def _unknown(self, problem: object) -> OutcomeUnknown:
+        self.close()
+        return OutcomeUnknown(f"{self._host}: {problem}")
+
+    async def _send(self, method: str, target: str, form: str) -> None:
+        if self._connection is None or self._http.our_state is not h11.IDLE:
+            self.close()
+            self._http = h11.Connection(h11.CLIENT)
+            self._connection = await self._world.net.connect(self._host, self._port)
+        body = form.encode() if method in _WITH_BODY else b""
+        headers = [("Host", self._host)]
+        if body:
+            headers.append(("Content-Type", "application/x-www-form-urlencoded"))
+        if self.login is not None:
+            proof = b64encode(":".join(self.login).encode()).decode()
+            headers.append(("Authorization", f"Basic {proof}"))
+        bits = written(self._draw, self._http, method, target, headers, body)
+        await send_bit_by_bit(self._world.clock, self._connection, bits)
+
+    async def _event(self) -> Any:
+        assert self._connection is not None
+        while (event := self._http.next_event()) is h11.NEED_DATA:
+            self._http.receive_data(await self._connection.receive(READ_BYTES))
+        return event

@@ -1,0 +1,1 @@
+"""Workloads for v3 authentication and authorization."""

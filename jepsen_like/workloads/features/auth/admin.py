@@ -1,0 +1,212 @@
+"""The administrator of the permissions' guest: one user, some roles, and what they were granted."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from tercet.core import rpc_errors
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.services import METHODS
+from tercet.jepsen_like.workloads.clients.gateway import by_gateway
+from tercet.net.client.rpc import Client
+from tercet.net.client.rpc.prefix import prefix_end
+
+from ..base import Guest
+from ..kv_model import OwnKeys
+from .model import KINDS, READ, READWRITE, ROOT, WRITE, Grants, Need, covered
+
+__all__ = ["Office"]
+
+_KEYS: Final = "bcdef"
+_ON_LEASE: Final = "bd"  # at first
+_ROLES_MAX: Final = 4
+_CROWNED: Final = 0.06
+_LEASE_SECONDS: Final = 600
+_POLL_SECONDS: Final = 0.2
+
+
+class Office:
+    """The administrator's side: one user, some roles, and what they were granted."""
+
+    def __init__(self, guest: Guest) -> None:
+        self.guest, self.draw = guest, guest.draw
+        name = guest.name()
+        self.keys = OwnKeys(guest, name)
+        self.user = name.replace("/", "-")
+        self.password = "first"
+        self.void: list[tuple[tuple[str, str], ...]] = []  # tokens of passwords that the user had before
+        self.roles: dict[str, Grants] = {}
+        self.held: list[str] = []  # roles of the user
+        self.lease = 0  # with keys on it
+        self.changed = self.span()  # what was granted or revoked last: there answers should differ
+
+    async def step(self) -> None:
+        """Give when the user may do little, else give or take: so half of what it tries is refused."""
+        keys = [self.keys.key(letter) for letter in _KEYS]
+        allowed = sum(self.may([(kind, key, b"")]) for key in keys for kind in (READ, WRITE))
+        more = (self.grant, self.grant, self.grant, self.give, self.add_role)
+        less = (self.revoke, self.revoke, self.revoke, self.take, self.delete_role, self.look)
+        await self.draw.choice(more if allowed < len(keys) else (*more[2:], *less))()
+
+    def user_client(self, endpoint: int | None = None) -> Client:
+        """A client that is the user, of either kind; ``endpoint``: it asks one member only."""
+        setting = self.guest.setting if self.draw.random() < 0.5 else by_gateway(self.guest.setting)
+        return setting.client(endpoint, request_timeout=2.0, login=(self.user, self.password))
+
+    async def change_password(self, password: str) -> None:
+        """Give the user another password."""
+        await self.ask("UserChangePassword", name=self.user, password=password)
+        self.password = password
+
+    def may(self, needs: list[Need]) -> bool:
+        """Whether the user may do what needs this."""
+        return ROOT in self.held or covered(needs, [self.roles[role] for role in self.held])
+
+    async def ask(self, method: str, refusal: RpcError | None = None, **fields: Any) -> Any:
+        """A call of the Auth service, which must be answered, or refused so."""
+        path = f"/etcdserverpb.Auth/{method}"
+        request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
+        call = partial(self.guest.client.call, path, request, read)
+        if refusal is None:
+            return await self.guest.ask(method, call)
+        return await self.guest.refused(method, call, refusal)
+
+    async def status(self) -> tuple[bool, int]:
+        """Whether requests are checked, and the auth revision."""
+        found = await self.ask("AuthStatus")
+        return found.enabled, found.authRevision
+
+    async def wait_for_checks(self) -> None:
+        """Until requests are checked, or nothing more is to come."""
+        while not (self.guest.setting.stop.is_set() or (await self.status())[0]):
+            await self.guest.clock.sleep(_POLL_SECONDS)
+
+    async def admit(self) -> None:
+        """Make the user, who may read and write all its keys, and no others."""
+        await self.ask("UserAdd", name=self.user, password=self.password)
+        await self.ask("RoleAdd", name=self.user)
+        own = {"permType": READWRITE, "key": self.keys.prefix, "range_end": self.keys.end}
+        await self.ask("RoleGrantPermission", name=self.user, perm=own)
+        await self.ask("UserGrantRole", user=self.user, role=self.user)
+
+    async def dismiss(self) -> None:
+        """Take back what ``admit`` has done."""
+        await self.ask("RoleDelete", role=self.user)
+        await self.ask("UserDelete", name=self.user)
+
+    async def open(self) -> None:
+        """Make the user, a role that it has, and keys to look at."""
+        await self.ask("UserAdd", name=self.user, password=self.password)
+        await self.ask("UserAdd", rpc_errors.USER_EXISTS, name=self.user, password="second")
+        await self.add_role()
+        await self.give()
+        for _ in range(3):
+            await self.grant()
+        client, ask = self.guest.client, self.guest.ask
+        self.lease = (await ask("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
+        for letter in _KEYS[::2]:
+            key, lease = self.keys.key(letter), self.lease if letter in _ON_LEASE else 0
+            done = await ask("put", partial(client.put, key, b"0", lease=lease), key=key.decode())
+            self.keys.put(key, b"0", lease, done.header.revision)
+
+    async def close(self) -> None:
+        """Take everything back, bit by bit."""
+        await self.guest.ask("revoke", partial(self.guest.client.lease_revoke, self.lease))
+        for role in list(self.roles):
+            for key, end in self.roles[role].kinds:
+                await self.ask("RoleRevokePermission", role=role, key=key, range_end=end)
+            await self.delete_role(role)
+        await self.ask("UserDelete", name=self.user)
+        await self.ask("UserGet", rpc_errors.USER_NOT_FOUND, name=self.user)
+
+    # -- steps ------------------------------------------------------------------------------------
+
+    def span(self) -> tuple[bytes, bytes]:
+        """One key, some from one to another, all that begin so, or all from one on."""
+        first, last = sorted(self.draw.sample(_KEYS, 2))
+        start, end = self.keys.key(first), self.keys.key(last)
+        kind = self.draw.randrange(10)
+        if kind < 4:
+            return start, b""
+        if kind < 7:
+            return start, end
+        return (start, prefix_end(start)) if kind < 9 else (start, b"\0")
+
+    async def add_role(self) -> None:
+        name = f"{self.user}-{len(self.roles)}"
+        if name in self.roles:
+            await self.ask("RoleAdd", rpc_errors.ROLE_EXISTS, name=name)
+        if name in self.roles or len(self.roles) == _ROLES_MAX:
+            return
+        await self.ask("RoleAdd", name=name)
+        self.roles[name] = Grants()
+
+    def _changing(self) -> str:
+        """A role to change, mostly one that the user has."""
+        held = [role for role in self.held if role != ROOT]
+        return self.draw.choice(held if held and self.draw.random() < 0.8 else list(self.roles))
+
+    async def grant(self) -> None:
+        """Grant a range, perhaps one that is granted already, in another way."""
+        if not self.roles:
+            return
+        name, (key, end) = self._changing(), self.span()
+        kind = self.draw.choice((*KINDS, READWRITE, READWRITE))
+        request = rpc.AuthRoleGrantPermissionRequest(name=name)
+        request.perm.permType, request.perm.key, request.perm.range_end = kind, key, end  # type: ignore[assignment]
+        await self.ask("RoleGrantPermission", name=name, perm=request.perm)
+        self.roles[name].kinds[key, end] = kind
+        self.changed = key, end
+
+    async def revoke(self) -> None:
+        """Revoke what was granted, or what was not."""
+        if not self.roles:
+            return
+        name = self._changing()
+        granted = self.roles[name].kinds
+        key, end = self.draw.choice(list(granted)) if granted and self.draw.random() < 0.8 else self.span()
+        missing = None if (key, end) in granted else rpc_errors.PERMISSION_NOT_GRANTED
+        await self.ask("RoleRevokePermission", missing, role=name, key=key, range_end=end)
+        granted.pop((key, end), None)
+        self.changed = key, end
+
+    def _some_role(self) -> str:
+        """One of ours, or now and then the one that may do everything."""
+        return ROOT if self.draw.random() < _CROWNED else self.draw.choice(list(self.roles))
+
+    async def give(self) -> None:
+        """Give the user a role; one that it has is no error."""
+        if self.roles:
+            role = self._some_role()
+            await self.ask("UserGrantRole", user=self.user, role=role)
+            self.held = sorted({*self.held, role})
+
+    async def take(self) -> None:
+        """Take a role from the user."""
+        if self.roles:
+            role = ROOT if ROOT in self.held else self._some_role()
+            missing = None if role in self.held else rpc_errors.ROLE_NOT_GRANTED
+            await self.ask("UserRevokeRole", missing, name=self.user, role=role)
+            self.held = [other for other in self.held if other != role]
+
+    async def delete_role(self, role: str = "") -> None:
+        """Delete a role: who had it has it no more."""
+        if self.roles:
+            role = role or self.draw.choice(list(self.roles))
+            await self.ask("RoleDelete", role=role)
+            await self.ask("RoleGet", rpc_errors.ROLE_NOT_FOUND, role=role)
+            del self.roles[role]
+            self.held = [other for other in self.held if other != role]
+
+    async def look(self) -> None:
+        """What is told of the user and of the roles is what was done."""
+        same = self.guest.same
+        same("the user's roles", list((await self.ask("UserGet", name=self.user)).roles), self.held)
+        for name, role in self.roles.items():
+            found = (await self.ask("RoleGet", role=name)).perm
+            told = sorted((one.key, one.range_end, int(one.permType)) for one in found)
+            same(f"what {name} may", told, sorted((*span, kind) for span, kind in role.kinds.items()))
+        listed = list((await self.ask("RoleList")).roles)
+        self.guest.must(set(self.roles) <= set(listed), f"of {list(self.roles)} some are missing in {listed}")

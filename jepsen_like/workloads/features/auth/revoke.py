@@ -1,0 +1,214 @@
+"""What a user loses at once: a watch with the right to read, and tokens with the password, or when unused.
+
+Each is judged only when nobody else has changed users or roles meanwhile, as the auth revision tells.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from tercet.core import rpc_errors
+from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc import Client
+from tercet.net.client.rpc.channel import Call
+from tercet.net.client.rpc.lease import KEEP_ALIVE_PATH
+from tercet.net.client.rpc.watch import PATH as WATCH_PATH
+from tercet.sim.faults.operator import LOGIN
+
+from ..base import Doubt
+from .model import READ, WRITE
+
+if TYPE_CHECKING:
+    from .admin import Office
+
+__all__ = ["lose_password", "lose_renewal", "lose_token", "lose_watch", "refusal_of", "try_void"]
+
+#: Sort behind all keys that others grant from or up to.
+_KEY, _OTHER = "w", "x"
+_OTHER_FIRST: Final = 0.7  # how often the watch that stays has something to tell before the one that ends
+_PATIENCE_SECONDS: Final = 2.0
+_LEASE_SECONDS: Final = 600
+_LOGIN_SECONDS: Final = 0.01  # about as long as one takes
+_VOID_TRIED: Final = 3
+
+
+class _TwoWatches:
+    """Two watches on one stream; ``told``: values, by watch; ``ended``: why a watch was ended."""
+
+    def __init__(self, call: Call, *keys: bytes) -> None:
+        self._call = call
+        self.told: dict[int, list[bytes]] = {}
+        self.ended: dict[int, str] = {}
+        for number, key in enumerate(keys, 1):
+            self.told[number] = []
+            create = rpc.WatchCreateRequest(key=key, watch_id=number)
+            call.send(rpc.WatchRequest(create_request=create).SerializeToString())
+
+    async def hear(self, number: int) -> None:
+        """Take what comes up to the next word on this watch."""
+        answer = None
+        while answer is None or answer.watch_id != number:
+            answer = rpc.WatchResponse.FromString(await self._call.receive() or b"")
+            if self._call.ended and not answer.header.revision:
+                raise Doubt("the stream has ended")
+            self.told.setdefault(answer.watch_id, []).extend(event.kv.value for event in answer.events)
+            if answer.canceled:
+                self.ended[answer.watch_id] = answer.cancel_reason
+
+
+async def lose_watch(office: Office, client: Client) -> None:
+    """A watch tells what its user may read, and ends before what it may read no more. The one beside it, on
+    the same stream, goes on, whichever of them has something to tell first."""
+    guest, role = office.guest, f"{office.user}-watch"
+    key, other = office.keys.key(_KEY), office.keys.key(_OTHER)
+    enabled, revision = await office.status()
+    if not enabled:
+        return
+    await office.ask("RoleAdd", name=role)
+    for one in (key, other):
+        await office.ask("RoleGrantPermission", name=role, perm={"permType": READ, "key": one})
+    await office.ask("UserGrantRole", user=office.user, role=role)
+    await guest.answer("log-in", client.log_in, client=client)  # its member knows of the role then
+    call = (await client.connection()).start(WATCH_PATH, client.metadata)
+    with guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+        try:
+            watches = _TwoWatches(call, key, other)
+            await watches.hear(1)
+            await watches.hear(2)
+            await _put(office, key, b"seen")
+            await watches.hear(1)
+            await office.ask("RoleRevokePermission", role=role, key=key)
+            if guest.draw.random() < _OTHER_FIRST:
+                await _put(office, other, b"first")
+                await watches.hear(2)
+            await _put(office, key, b"secret")
+            await watches.hear(1)
+            await _put(office, other, b"last")
+            await watches.hear(2)
+        except TercetError as error:
+            raise Doubt(str(error)) from error
+        finally:
+            call.cancel()
+    await office.ask("RoleDelete", role=role)
+    if scope.cancelled_caught or await office.status() != (True, revision + 6):
+        raise Doubt("nothing was told in time, or others have changed users")
+    may = office.may([(READ, key, b"")])
+    guest.same("what the watch has told", watches.told[1], [b"seen", b"secret"] if may else [b"seen"])
+    guest.same("whether it was ended", "permission denied" in watches.ended.get(1, ""), not may)
+    guest.same("the last that the other has told", watches.told[2][-1:], [b"last"])
+
+
+async def _put(office: Office, key: bytes, value: bytes) -> None:
+    guest = office.guest
+    done = await guest.ask("put", partial(guest.client.put, key, value), key=key.decode())
+    office.keys.put(key, value, 0, done.header.revision)
+
+
+async def lose_token(office: Office, client: Client) -> None:
+    """The old password and the old token are worth nothing, and who says no name is nobody."""
+    guest, key = office.guest, office.keys.key(_KEY)
+    enabled, revision = await office.status()
+    if not enabled:
+        return
+    await guest.answer("log-in", client.log_in, client=client)
+    nobody, old = (guest.setting.client(request_timeout=_PATIENCE_SECONDS) for _ in range(2))
+    old.metadata = client.metadata
+    await office.change_password("last")
+    async with nobody, old, office.user_client() as new:
+        refused = {
+            "the old password": (await refusal_of(client.log_in), rpc_errors.AUTH_FAILED),
+            "the new password": (await refusal_of(new.log_in), None),
+            "the old token": (await refusal_of(partial(old.put, key, b"no")), rpc_errors.INVALID_AUTH_TOKEN),
+            "no name": (await refusal_of(partial(nobody.put, key, b"no")), rpc_errors.USER_EMPTY),
+        }
+    if await office.status() != (True, revision + 1):
+        raise Doubt("others have changed users, or let everybody write for a while")
+    if any(found == rpc_errors.NO_SPACE for found, _ in refused.values()):
+        raise Doubt("the database was full, whoever asked")
+    office.void.append(new.metadata)  # with the user
+    if refused["the old token"][0] == rpc_errors.AUTH_OLD_REVISION:  # as signed ones are refused
+        del refused["the old token"]
+    for what, (found, wanted) in refused.items():
+        guest.same(f"the refusal of {what}", found, wanted)
+    await office.keys.look()
+
+
+async def lose_password(office: Office, client: Client) -> None:
+    """The password is changed while somebody logs in with it: what is had for it is good for nothing."""
+    guest = office.guest
+
+    async def log_in() -> None:
+        await guest.clock.sleep(guest.draw.random() * _LOGIN_SECONDS)
+        with suppress(TercetError):
+            await late.log_in()
+
+    async with office.user_client() as late:
+        change = partial(office.change_password, guest.name())
+        await guest.together(change, log_in)
+        office.void += [one.metadata for one in (client, late) if one.metadata]
+
+
+async def try_void(office: Office) -> None:
+    """No member takes a token that has become void, however it heard of that."""
+    guest, key = office.guest, office.keys.key(_KEY)
+    for token in office.void[-_VOID_TRIED:]:
+        member = guest.draw.randrange(len(guest.setting.endpoints))
+        somebody = guest.setting.client(member, request_timeout=_PATIENCE_SECONDS)
+        async with guest.setting.client(member, request_timeout=_PATIENCE_SECONDS, login=LOGIN) as root:
+            await guest.answer("catch-up", partial(root.get, key), client=root)
+        somebody.metadata = token
+        async with somebody:
+            refusal = await refusal_of(partial(somebody.get, key))
+        ((_, text),) = token
+        signed = text.count(".") == 2  # says itself whose it was, which harms nobody while everybody may all
+        known = refusal == rpc_errors.PERMISSION_DENIED or (refusal is None and not signed)
+        guest.must(not known, f"member {member} knew whose token it was, which was void")
+
+
+async def lose_renewal(office: Office) -> None:
+    """Who renews a lease is heard no more once others' keys hang there, on the same stream as before."""
+    guest, key = office.guest, office.keys.prefix[:-1] + b"-leased"  # none of the office's own
+    enabled, revision = await office.status()
+    if not enabled:
+        return
+    lease = (await guest.ask("lease", partial(guest.client.lease_grant, _LEASE_SECONDS))).id
+    renewal = rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString()
+    refusal: RpcError | None = None
+    async with office.user_client(guest.draw.randrange(len(guest.setting.endpoints))) as client:
+        await guest.answer("log-in", client.log_in, client=client)
+        call = (await client.connection()).start(KEEP_ALIVE_PATH, client.metadata)
+        with guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+            try:
+                call.send(renewal)
+                await call.receive()
+                await guest.ask("put", partial(guest.client.put, key, b"", lease=lease), key=key.decode())
+                await refusal_of(partial(client.get, key))  # the member has come as far as that
+                call.send(renewal)
+                await call.receive()
+            except RpcError as error:
+                refusal = error
+            except TercetError as error:
+                raise Doubt(str(error)) from error
+            finally:
+                call.cancel()
+    await guest.ask("revoke", partial(guest.client.lease_revoke, lease))
+    if scope.cancelled_caught or await office.status() != (True, revision):
+        raise Doubt("no answer in time, or others have changed users")
+    wanted = None if office.may([(WRITE, key, b"")]) else rpc_errors.PERMISSION_DENIED
+    guest.same("the refusal to renew", refusal, wanted)
+
+
+async def refusal_of(call: Callable[[], Awaitable[object]]) -> RpcError | None:
+    """Why a call was refused; None: it was not."""
+    try:
+        await call()
+    except RpcError as error:
+        return error
+    except TercetError as error:
+        raise Doubt(str(error)) from error
+    return None

@@ -1,0 +1,356 @@
+"""An ordinary program on ``import tercet``: keys, listings, changes, transactions, leases as scopes.
+
+Nobody else writes its keys, so each answer is known: a plain dictionary and the list of what was done to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from tercet.core.rpc_errors import RpcError
+from tercet.net.client.client import Database
+from tercet.net.client.conflict import Conflict
+from tercet.net.client.rpc import Client, ClusterRestored, Compacted, WatchCancelled
+from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.client.rpc.values import Compare
+from tercet.net.client.transaction import Transaction
+from tercet.net.client.txn_builder import Key, Step
+from tercet.net.client.values import Event, KeyValue
+from tercet.sim.faults.operator import LOGIN
+
+from .base import Doubt, Guest, Wrong
+
+__all__ = ["play_library"]
+
+T = TypeVar("T")
+
+_NAMES: Final = ("a", "ab", "b/1", "b/2", "é", "\udcff")  # the last is no UTF-8
+_STEPS: Final = (10, 30)
+_TTL: Final = 8
+_PATIENCE_SECONDS: Final = 3.0
+_TWINS_APART_MS: Final = 8
+_TWINS_TURNS: Final = 2  # of each of those who change or read both keys
+_CHANGES: Final = 6  # by each of two, of the keys that a transaction sums up
+
+
+class _Row(msgspec.Struct):
+    """What a key must be; revisions of 0 are not known yet."""
+
+    value: str
+    created: int
+    modified: int
+    version: int
+    lease: int = 0
+
+
+async def play_library(guest: Guest) -> None:
+    """One scene."""
+    client = guest.setting.client(request_timeout=2.0, login=LOGIN)
+    async with Database(client) as db:
+        scene = _Scene(guest, client, db)
+        steps = (
+            scene.put, scene.put, scene.put_if, scene.look, scene.list_some, scene.delete, scene.txn,
+            scene.txn, scene.transaction, scene.transaction, scene.twins, scene.sum_up,
+            scene.hold_lease, scene.view,
+        )  # fmt: skip
+        await scene.put()
+        for _ in range(guest.draw.randrange(*_STEPS)):
+            await guest.draw.choice(steps)()
+        await scene.list_all()
+        await scene.watch_again()
+
+
+class _Scene:
+    def __init__(self, guest: Guest, client: Client, db: Database) -> None:
+        self.guest, self.draw, self.client, self.db = guest, guest.draw, client, db
+        self.prefix = f"{guest.name()}/"
+        self.rows: dict[str, _Row] = {}
+        self.told: list[tuple[str, str | None, bool]] = []  # key, value, whether it was new: as watches tell
+        self.first = 0  # the revision of the first change
+        self.serial = 0
+
+    async def _ask(self, f: str, call: Callable[[], Awaitable[T]], key: str = "") -> T:
+        answer = await self.guest.answer(f, call, key=ascii(key), client=self.client)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    def _key(self) -> str:
+        return self.prefix + self.draw.choice(_NAMES)
+
+    def _value(self) -> str:
+        self.serial += 1
+        return f"{self.serial}"
+
+    # -- the model --------------------------------------------------------------------------------
+
+    def _set(self, key: str, value: str, revision: int = 0, lease: int = 0) -> None:
+        """``revision`` 0: not told."""
+        row = self.rows.get(key)
+        self.told.append((key, value, row is None))
+        self.first = self.first or revision
+        created, version = (row.created, row.version + 1) if row else (revision, 1)
+        self.rows[key] = _Row(value, created, revision, version, lease)
+
+    def _drop(self, key: str) -> int:
+        """How many were there."""
+        if self.rows.pop(key, None) is None:
+            return 0
+        self.told.append((key, None, False))
+        return 1
+
+    def _same(self, what: str, found: KeyValue[str] | None, row: _Row | None) -> None:
+        """A key is as it should be; revisions that nobody has told are learnt."""
+        if found is None or row is None:
+            self.guest.same(what, found, row)
+            return
+        row.created, row.modified = row.created or found.create_revision, row.modified or found.mod_revision
+        shown = _Row(found.value, found.create_revision, found.mod_revision, found.version, found.lease)
+        self.guest.same(what, shown, row)
+
+    # -- keys -------------------------------------------------------------------------------------
+
+    async def put(self) -> None:
+        """Put a key."""
+        key, value = self._key(), self._value()
+        self._set(key, value, await self._ask("put", partial(self.db.put, key, value), key))
+
+    async def put_if(self) -> None:
+        """Put a key if it was not changed since a revision, which is right or not."""
+        await self.look()
+        key, value = self._key(), self._value()
+        row = self.rows.get(key)
+        at, right = (row.modified if row else 0), self.draw.random() < 0.6
+
+        async def put() -> int:
+            try:
+                return await self.db.put(key, value, if_revision=at if right else at + 1)
+            except Conflict:
+                return 0
+
+        if row and not at:
+            return
+        revision = await self._ask("put-if", put, key)
+        self.guest.same(f"whether {key!r} was put", revision > 0, right)
+        if revision:
+            self._set(key, value, revision)
+
+    async def look(self) -> None:
+        """Ask for one key, in text and in bytes."""
+        key = self._key()
+        self._same(f"{key!r}", await self._ask("entry", partial(self.db.entry, key), key), self.rows.get(key))
+        data = key.encode("utf-8", "surrogateescape")
+        found = await self._ask("get", partial(self.db.get, data), key)
+        row = self.rows.get(key)
+        self.guest.same(f"the bytes of {key!r}", found, row.value.encode() if row else None)
+
+    async def list_all(self) -> None:
+        """All keys, and no others."""
+        await self._list(self.prefix, 0)
+
+    async def list_some(self) -> None:
+        """The first of those that begin alike."""
+        await self._list(self._key(), self.draw.randrange(4))
+
+    async def _list(self, prefix: str, limit: int) -> None:
+        found = await self._ask("list", partial(self.db.range, prefix=prefix, limit=limit), prefix)
+        wanted = sorted(key for key in self.rows if key.startswith(prefix))
+        shown = wanted[:limit] if limit else wanted
+        self.guest.same(f"what begins with {prefix!r}", [row.key for row in found], shown)
+        self.guest.same("whether there is more", found.more, len(shown) < len(wanted))
+        for row in found:
+            self._same(f"{row.key!r}", row, self.rows[row.key])
+
+    async def delete(self) -> None:
+        """Delete a key, or all that begin so."""
+        key = self._key()
+        together = self.draw.random() < 0.4
+        call = partial(self.db.delete, prefix=key) if together else partial(self.db.delete, key)
+        gone = sorted(one for one in self.rows if (one.startswith(key) if together else one == key))
+        self.guest.same(f"how many of {key!r} were deleted", await self._ask("delete", call, key), len(gone))
+        for one in gone:
+            self._drop(one)
+
+    # -- transactions -----------------------------------------------------------------------------
+
+    def _condition(self) -> tuple[Compare, bool]:
+        """One, and whether it holds."""
+        name = self._key()
+        key, row = Key(name), self.rows.get(name)
+        version, value = (row.version, row.value) if row else (0, "")
+        asked = self.draw.randrange(3)
+        return self.draw.choice((
+            (key.exists, row is not None),
+            (key.missing, row is None),
+            (key.version < asked, version < asked),
+            (key.version > asked, version > asked),
+            (key.value == value, row is not None),
+            (key.value != value, False),
+        ))  # fmt: skip
+
+    async def txn(self) -> None:
+        """Conditions, and operations on one side or the other."""
+        conditions = [self._condition() for _ in range(self.draw.randrange(3))]
+        a, b = (self.prefix + name for name in self.draw.sample(_NAMES, 2))
+        value = self._value()
+        then: list[Step] = [Key(a).put(value), Key(a).get(), Key(b).delete()]
+        otherwise: list[Step] = [Key(b).get(), Key(a).delete()]
+        call = partial(self.db.txn, when=[one for one, _ in conditions], then=then, otherwise=otherwise)
+        done = await self._ask("txn", call, a)
+        holds = all(known for _, known in conditions)
+        self.guest.same(f"whether {conditions} hold", bool(done), holds)
+        results: Sequence[Any] = done.results
+        if holds:
+            self._set(a, value, done.revision)
+            self._same(f"{a!r}", results[1], self.rows[a])
+            self.guest.same("the results", (results[0], results[2]), (None, self._drop(b)))
+        else:
+            self._same(f"{b!r}", results[0], self.rows.get(b))
+            self.guest.same("how many were deleted", results[1], self._drop(a))
+
+    async def transaction(self) -> None:
+        """Move what is in one key to another, with a look at both."""
+        source, target = (self.prefix + name for name in self.draw.sample(_NAMES, 2))
+        value = self._value()
+
+        async def move(txn: Transaction) -> list[str | None]:
+            seen = [await txn.get(source), await txn.get(target)]
+            txn.put(target, seen[0] or value)
+            txn.delete(source)
+            return [*seen, await txn.get(source), await txn.get(target)]
+
+        before = [row.value if row else None for row in map(self.rows.get, (source, target))]
+        seen = await self._ask("transaction", partial(self.db.transaction, move), source)
+        moved = before[0] or value
+        self.guest.same("what a transaction reads", seen, [*before, None, moved])
+        self._set(target, moved)
+        self._drop(source)
+        await self.list_all()
+
+    async def twins(self) -> None:
+        """Two keys that are always changed together are never seen apart, by whoever changes them, too."""
+        prefix = f"{self.guest.name()}/"
+        a, b = f"{prefix}a", f"{prefix}b"
+
+        async def seen(txn: Transaction) -> int:
+            first = await txn.get(a)
+            await self.guest.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
+            second = await txn.get(b)
+            self.guest.same(f"{b!r}, read after {a!r} in one transaction", second, first)
+            rows = [row.value for row in await txn.range(prefix=prefix)]
+            self.guest.same("both, read together after that", rows, [first, first] if first else [])
+            return int(first or "0")
+
+        async def add(txn: Transaction) -> int:
+            count = await seen(txn) + 1
+            txn.put(a, f"{count}")
+            txn.put(b, f"{count}")
+            return count
+
+        async def repeat(function: Callable[[Transaction], Awaitable[int]]) -> None:
+            for _ in range(_TWINS_TURNS):
+                counts.append(await self._ask("twins", partial(self._carry_out, function), prefix))
+
+        counts: list[int] = []
+        await self.guest.together(partial(repeat, add), partial(repeat, add), partial(repeat, seen))
+        self.guest.same("the highest count of the twins", max(counts), 2 * _TWINS_TURNS)
+
+    async def sum_up(self) -> None:
+        """What a transaction writes of a range is what was there at its commit, however that changes."""
+        prefix, total = f"{self.guest.name()}/", f"{self.guest.name()}-total"
+        keys = [f"{prefix}{name}" for name in "abc"]
+
+        async def write_all(txn: Transaction) -> int:
+            if self.draw.random() < 0.7:
+                seen = {row.key: row.value for row in await txn.range(prefix=prefix)}
+            else:
+                seen = {key: value for key in keys if (value := await txn.get(key)) is not None}
+            await self.guest.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
+            txn.put(total, repr(seen))
+            return len(seen)
+
+        async def change() -> None:
+            for _ in range(_CHANGES):
+                key = self.draw.choice(keys)
+                if self.draw.random() < 0.7:  # what is put again begins anew
+                    await self._ask("drop", partial(self.db.delete, key), key)
+                if self.draw.random() < 0.7:
+                    await self._ask("add", partial(self.db.put, key, self._value()), key)
+                await self.guest.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
+
+        async def judge() -> None:
+            for _ in range(_TWINS_TURNS):
+                await self._ask("sum-up", partial(self._carry_out, write_all), total)
+                written = await self._ask("entry", partial(self.db.entry, total), total)
+                assert written is not None
+                read = partial(self.client.get, prefix.encode(), range_end=prefix_end(prefix.encode()),
+                               revision=written.mod_revision)  # fmt: skip
+                there = await self.guest.answer("list", read, key=prefix, client=self.client)
+                if isinstance(there, RpcError):
+                    raise Doubt("its revision was compacted")
+                seen = {row.key.decode(): row.value.decode() for row in there.kvs}
+                self.guest.same("what a transaction wrote of a range", written.value, repr(seen))
+
+        await self.guest.together(change, change, judge)
+
+    async def _carry_out(self, function: Callable[[Transaction], Awaitable[int]]) -> int:
+        """A transaction fails only when another one succeeds, so it does not fail often."""
+        try:
+            return await self.db.transaction(function)
+        except Conflict as error:
+            raise Wrong(str(error)) from error
+
+    # -- what goes on -----------------------------------------------------------------------------
+
+    async def hold_lease(self) -> None:
+        """A key that is there as long as a body runs."""
+        if self.guest.leaping:
+            return
+        key, value = self._key(), self._value()
+        async with self.db.lease(_TTL) as lease:
+            put = partial(self.db.put, key, value, lease=lease)
+            self._set(key, value, await self._ask("put", put, key), lease.id)
+            await self.list_all()
+        found = await self._ask("get", partial(self.db.get, key), key)
+        if found is not None and not self.guest.last:
+            raise Doubt("the cluster was not told that the lease is over")
+        self._drop(key)
+        self.guest.same(f"{key!r}, whose lease is over", found, None)
+
+    async def view(self) -> None:
+        """How all is, and how it is once it has changed."""
+        seen = []
+        with self.guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+            async for view in self.db.views(prefix=self.prefix):
+                seen.append((view, {key: row.value for key, row in self.rows.items()}))
+                if len(seen) == 2:
+                    break
+                await self.put()
+        if scope.cancelled_caught:
+            raise Doubt("nothing was told in time")
+        for found, wanted in seen:
+            self.guest.same("a view", found, wanted)
+
+    async def watch_again(self) -> None:
+        """All changes are told, once and in order."""
+        told: list[Event[str]] = []
+        with self.guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+            try:
+                async for event in self.db.watch(prefix=self.prefix, since=self.first - 1):
+                    told.append(event)
+                    if len(told) == len(self.told):
+                        break
+            except ClusterRestored as error:
+                raise Wrong(f"a watch reported a restore that did not happen: {error}") from None
+            except (Compacted, WatchCancelled):
+                return
+        if scope.cancelled_caught and not self.guest.last:
+            raise Doubt("the watch was not told everything in time")
+        found = [(event.key, event.value, event.created) for event in told]
+        self.guest.same("what a watch tells", found, self.told)
+        revisions = [event.revision for event in told]
+        self.guest.same("the revisions of what a watch tells", revisions, sorted(revisions))

@@ -1,0 +1,1 @@
+"""Workloads for locks, elections, queues, barriers and registries."""

@@ -1,0 +1,280 @@
+"""Locks and elections: several guests want the same, through the library and through etcd's own services.
+
+Whoever is in has a fencing token. Tokens rise from holder to holder; a write that depends on one is refused
+once another has written. As long as clocks do not leap nobody is in beside somebody else, and who is in can
+write. An observer is told of leaders in their order, and of nothing that none of them proclaimed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Final
+
+import msgspec
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import election_pb2 as electionpb
+from tercet.core.wire.proto import lock_pb2 as lockpb
+from tercet.net.client.client import Database
+from tercet.net.client.conflict import Conflict
+from tercet.net.client.lease import open_lease
+from tercet.net.client.recipes.election import Office
+from tercet.net.client.recipes.mutex import Held
+from tercet.net.client.rpc import Client
+from tercet.net.client.transaction import Transaction
+from tercet.sim.faults.operator import LOGIN
+
+from ..base import Doubt, Guest, Wrong
+from .lock_cancel import play_giving_up
+from .lock_eviction import play_eviction
+
+__all__ = ["play_contests"]
+
+_TTL: Final = 2
+_PATIENCE: Final = (0.1, 0.3, 4.0)  # seconds; who gives up leaves the line to those behind
+_LAST_SECONDS: Final = 9.0  # in which everybody must have had a turn when nothing is broken
+_STAY_MS: Final = 600
+_KINDS: Final = ("lock", "election", "lock", "semaphore", "lock", "election", "count")
+_SLOT_SECONDS: Final = 1.5  # so long all want the same
+_OBSERVERS: Final = 0.3  # so many of those who could stand for election look on
+_EVICTIONS: Final = 0.25  # the fraction of iterations that begin with an eviction
+_COUNTERS: Final = 3
+#: Refusals of who has led.
+_LOST: Final = (
+    rpc_errors.ELECTION_NOT_LEADER, rpc_errors.LEASE_NOT_FOUND, rpc_errors.MUTEX_SESSION_EXPIRED,
+)  # fmt: skip
+
+
+class _Room(msgspec.Struct):
+    """What is truly going on behind one name, as nobody in the cluster can see it."""
+
+    size: int = 1  # so many may be inside
+    inside: dict[int, int] = {}  # client -> token
+    highest: int = 0
+    writes: list[tuple[int, int]] = []  # revision, token
+    counts: set[int] = set()
+    proclaimed: dict[int, set[str]] = {}  # token -> what that leader may have told
+    heard: dict[int, str] = {}  # token -> what it told last, if the cluster said so
+
+
+async def play_contests(guest: Guest) -> None:
+    """One turn at a lock or an office, or a look at who leads."""
+    draw = guest.draw
+    if guest.last or draw.random() < _EVICTIONS:
+        await play_eviction(guest)
+    if guest.last and not guest.leaping:
+        await play_giving_up(guest)
+    kind = "lock" if guest.last else _KINDS[_slot(guest) % len(_KINDS)]
+    if kind == "election" and draw.random() < _OBSERVERS:
+        kind = "observe"
+    name = f"g/contests/{'election' if kind == 'observe' else kind}"
+    room = guest.recorder.shared.setdefault(name, _Room(size=2 if kind == "semaphore" else 1))
+    client = guest.setting.client(request_timeout=2.0, login=LOGIN)
+    async with Database(client) as db:
+        if kind == "observe":
+            await _observe(guest, db, name, room)
+            return
+        if kind == "count":
+            await _count_together(guest, db, name, room)
+            return
+        with guest.clock.timeout(
+            _LAST_SECONDS * guest.patience if guest.last else draw.choice(_PATIENCE)
+        ) as waiting:
+            by_service = draw.random() < 0.4
+            async with _enter(db, client, name, kind, f"{guest.setting.number}", by_service) as held:
+                waiting.deadline = float("inf")
+                await _be_inside(guest, db, name, held, room)
+        if waiting.cancelled_caught:
+            guest.must(not guest.last, f"nobody was let into {name} for {_LAST_SECONDS:g} s")
+            raise Doubt("others were in")
+
+
+def _slot(guest: Guest) -> int:
+    """A number that is the same for everybody at the same time."""
+    first: int = guest.recorder.shared.setdefault("g/contests/first", guest.draw.randrange(len(_KINDS)))
+    return first + int(guest.now / _SLOT_SECONDS)
+
+
+def _enter(
+    db: Database, client: Client, name: str, kind: str, value: str, by_service: bool
+) -> AbstractAsyncContextManager[Held]:
+    if by_service and kind != "semaphore":
+        return _lock_by_service(client, name) if kind == "lock" else _lead_by_service(client, name, value)
+    if kind == "lock":
+        return db.lock(name, ttl=_TTL)
+    if kind == "semaphore":
+        return db.semaphore(name, 2, ttl=_TTL)
+    return db.election(name).campaign(value, ttl=_TTL)
+
+
+@asynccontextmanager
+async def _lock_by_service(client: Client, name: str) -> AsyncIterator[Held]:
+    """As ``etcdctl lock`` does it in other languages: the member waits in line for us."""
+    async with open_lease(client, _TTL) as lease:
+        request = lockpb.LockRequest(name=name.encode(), lease=lease.id)
+        read = lockpb.LockResponse.FromString
+        key = (await client.call("/v3lockpb.Lock/Lock", request, read, _LAST_SECONDS)).key
+        found = await client.get(key)
+        if found.kvs:
+            yield Held(key, found.kvs[0].create_revision, lease)
+        unlock = lockpb.UnlockRequest(key=key)
+        await client.call("/v3lockpb.Lock/Unlock", unlock, lockpb.UnlockResponse.FromString)
+
+
+@asynccontextmanager
+async def _lead_by_service(client: Client, name: str, value: str) -> AsyncIterator[Held]:
+    async with open_lease(client, _TTL) as lease:
+        request = electionpb.CampaignRequest(name=name.encode(), lease=lease.id, value=value.encode())
+        read = electionpb.CampaignResponse.FromString
+        leader = (await client.call("/v3electionpb.Election/Campaign", request, read, _LAST_SECONDS)).leader
+        yield _OfficeByService(Held(leader.key, leader.rev, lease), client, leader)
+        resign = electionpb.ResignRequest(leader=leader)
+        await client.call("/v3electionpb.Election/Resign", resign, electionpb.ResignResponse.FromString)
+
+
+class _OfficeByService(Office):
+    """Proclaims as ``etcdctl elect`` does it in other languages, and looks whether that is told."""
+
+    def __init__(self, held: Held, client: Client, leader: electionpb.LeaderKey) -> None:
+        super().__init__(held, client)
+        self._leader, self._own_client = leader, client
+
+    async def proclaim(self, value: str | bytes) -> None:
+        call, leader = self._own_client.call, self._leader
+        data = value if isinstance(value, bytes) else value.encode()
+        request = electionpb.ProclaimRequest(leader=leader, value=data)
+        try:
+            await call("/v3electionpb.Election/Proclaim", request, electionpb.ProclaimResponse.FromString)
+        except RpcError as error:
+            if error in _LOST:
+                raise Conflict(str(error)) from None
+            raise
+        question = electionpb.LeaderRequest(name=leader.name)
+        found = await call("/v3electionpb.Election/Leader", question, electionpb.LeaderResponse.FromString)
+        if found.kv.key == leader.key and found.kv.value != data:
+            raise Wrong(f"a leader proclaims {data!r}, and {found.kv.value!r} is told")
+
+
+async def _be_inside(guest: Guest, db: Database, name: str, held: Held, room: _Room) -> None:
+    """Hold it for a while, and write as its holder."""
+    number, token = guest.setting.number, held.revision
+    if not held.lease.remaining:  # we stood still, and are about to be thrown out
+        return
+    guest.tell("enter", key=name, value=token)
+    if not guest.leaping:
+        others = [other for other in room.inside if not guest.setting.stands_still(other)]
+        guest.must(len(others) < room.size, f"client {number} is let into {name} beside {others}")
+        rising = token > room.highest or room.size > 1
+        guest.must(rising, f"the token {token} of {name} came after {room.highest}")
+    room.inside[number] = token
+    room.highest = max(room.highest, token)
+    try:
+        if isinstance(held, Office):
+            told = room.proclaimed.setdefault(token, {str(number)})
+            told.add(value := f"{number}, busy")
+            await held.proclaim(value)
+            room.heard[token] = value
+        if room.size == 1:
+            await _write(guest, db, name, held, room)
+        # In the end everybody comes at about the same time, and has to wait.
+        await guest.clock.sleep((_STAY_MS if guest.last else guest.draw.randrange(_STAY_MS)) / 1000)
+        await _count(guest, db, name, held, room)
+    except Conflict as error:
+        lost = guest.leaping or not held.lease.remaining
+        guest.must(lost, f"client {number} is in {name}, and may not write: {error}")
+    finally:
+        del room.inside[number]
+        guest.tell("leave", key=name, value=token)
+
+
+async def _write(guest: Guest, db: Database, name: str, held: Held, room: _Room) -> None:
+    """Writes by token come in the order of tokens."""
+    done = (await db.put(f"{name}.last", str(held.revision), held=held), held.revision)
+    place = bisect(room.writes, done)
+    before, after = room.writes[:place][-1:], room.writes[place:][:1]
+    room.writes.insert(place, done)
+    for earlier, later in (*((one, done) for one in before), *((done, one) for one in after)):
+        guest.must(
+            earlier[1] <= later[1], f"{name}: token {earlier[1]} wrote before {later[1]}, which is older"
+        )
+
+
+async def _count_together(guest: Guest, db: Database, name: str, room: _Room) -> None:
+    """Several count at once."""
+    wrong: list[Wrong] = []
+
+    async def count() -> None:
+        try:
+            await _count(guest, db, name, None, room)
+        except Wrong as error:
+            wrong.append(error)
+        except TercetError:
+            pass  # whatever became of it, nobody else has that number
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(_COUNTERS):
+            nursery.start_soon(count)
+    if wrong:
+        raise wrong[0]
+
+
+async def _count(guest: Guest, db: Database, name: str, held: Held | None, room: _Room) -> None:
+    """Count in a transaction: no number is had twice."""
+
+    async def one_more(txn: Transaction) -> int:
+        count = int(await txn.get(f"{name}.count") or "0") + 1
+        txn.put(f"{name}.count", str(count))
+        guest.same("what a transaction reads after writing", await txn.get(f"{name}.count"), str(count))
+        return count
+
+    async def one_row_more(txn: Transaction) -> int:
+        """The same by a range that nobody else may have added to."""
+        count = -1 - len(await txn.range(prefix=f"{name}.rows/"))
+        txn.put(f"{name}.rows/{count}", "")
+        return count
+
+    count = await db.transaction(guest.draw.choice((one_more, one_row_more)), held=held)
+    guest.must(count not in room.counts, f"two holders of {name} have counted {count}")
+    room.counts.add(count)
+
+
+async def _observe(guest: Guest, db: Database, name: str, room: _Room) -> None:
+    """Follow who leads for a while, by the library or by the service.
+
+    The service tells everything of a leader before it tells of the next one.
+    """
+    by_service = guest.draw.random() < 0.5
+    leaders = _told_by_service(guest, name) if by_service else _told_by_library(db, name)
+    last, told = 0, ""
+    with guest.clock.timeout(guest.draw.randrange(1, 4)):
+        async for token, value in leaders:
+            guest.must(token >= last, f"the leader of {token} was told of after that of {last}")
+            if by_service and token > last:
+                guest.same(f"what the leader of {last} told last", told, room.heard.get(last, told))
+            last, told = token, value
+            known = room.proclaimed.get(token)  # None: it has not heard yet that it leads
+            guest.must(known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}")
+
+
+async def _told_by_library(db: Database, name: str) -> AsyncIterator[tuple[int, str]]:
+    """Token and value of each leader."""
+    async for leader in db.election(name).leaders():
+        if leader is not None:
+            yield leader.create_revision, leader.value
+
+
+async def _told_by_service(guest: Guest, name: str) -> AsyncIterator[tuple[int, str]]:
+    """As ``_told_by_library``."""
+    call = (await guest.client.connection()).start("/v3electionpb.Election/Observe", guest.client.metadata)
+    try:
+        call.send(electionpb.LeaderRequest(name=name.encode()).SerializeToString(), end=False)
+        while (message := await call.receive()) is not None:
+            found = electionpb.LeaderResponse.FromString(message).kv
+            yield found.create_revision, found.value.decode()
+    finally:
+        call.cancel()

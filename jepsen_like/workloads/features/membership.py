@@ -1,0 +1,117 @@
+"""Who is a member: the list as all tell it, who leads which term, and a newcomer that nobody ever starts.
+
+While something may be broken the guest only asks. Once all is healed it adds a learner, gives it another
+address, and removes it again, each time by way of another member; the list is known after each step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from tercet.core import rpc_errors
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.services import METHODS
+from tercet.net.client.rpc import Client
+from tercet.net.client.rpc.values import Member
+from tercet.sim.faults.operator import LOGIN
+
+from ..clients.gateway import by_gateway
+from .base import Guest
+
+__all__ = ["play_members"]
+
+_LOOKS: Final = (2, 6)
+
+
+async def play_members(guest: Guest) -> None:
+    """One scene."""
+    for _ in range(guest.draw.randrange(*_LOOKS)):
+        await _look_who_leads(guest)
+    if guest.last:
+        await _Roll(guest).add_and_remove()
+
+
+async def _look_who_leads(guest: Guest) -> None:
+    """A term has one leader, whoever is asked, and no member goes back to an older term."""
+    leaders: dict[int, int] = guest.recorder.shared.setdefault("g/members/leaders", {})
+    terms: dict[int, int] = guest.recorder.shared.setdefault("g/members/terms", {})
+    async with _one_member(guest) as client:
+        status = await guest.ask("status", client.status)
+    member, term = status.header.member_id, status.raft_term
+    guest.must(term >= terms.get(member, 0), f"{member:x} is in term {term}, after {terms.get(member)}")
+    terms[member] = term
+    if status.leader:
+        leader = leaders.setdefault(term, status.leader)
+        guest.same(f"who leads term {term}, as {member:x} says", f"{status.leader:x}", f"{leader:x}")
+
+
+def _one_member(guest: Guest) -> Client:
+    """Any of them, by either way."""
+    number = guest.draw.randrange(len(guest.setting.endpoints))
+    setting = guest.setting if guest.draw.random() < 0.5 else by_gateway(guest.setting)
+    return setting.client(number, request_timeout=2.0, login=LOGIN)
+
+
+class _Roll:
+    """The list as it must be, and the calls that change it."""
+
+    def __init__(self, guest: Guest) -> None:
+        self.guest, self.draw = guest, guest.draw
+        self.members: list[Member] = []
+
+    def _url(self) -> str:
+        return f"http://nobody-{self.draw.getrandbits(40):x}:2380"
+
+    async def add_and_remove(self) -> None:
+        """The whole life of a member that never comes."""
+        async with _one_member(self.guest) as client:
+            self.members = list(await self.guest.ask("list", partial(client.members, linearizable=True)))
+        known = sorted(url for member in self.members for url in member.client_urls)
+        self.guest.same("where members serve", known, sorted(self.guest.setting.endpoints))
+        url = self._url()
+        added = (await self._ask("MemberAdd", peerURLs=[url], isLearner=True)).member
+        newcomer = Member(added.ID, "", (url,), (), True)
+        self.members.append(newcomer)
+        await self.look()
+        await self._refused("MemberAdd", rpc_errors.PEER_URL_EXISTS, peerURLs=[self._url(), url])
+        await self._refused("MemberPromote", rpc_errors.LEARNER_NOT_READY, ID=newcomer.id)
+        url = self._url()
+        answer = await self._ask("MemberUpdate", ID=newcomer.id, peerURLs=[url])
+        self.members[-1] = msgspec.structs.replace(newcomer, peer_urls=(url,))
+        self._compare("an update", answer.members)
+        await self.look()
+        answer = await self._ask("MemberRemove", ID=newcomer.id)
+        self.members.pop()
+        self._compare("a removal", answer.members)
+        await self.look()
+        await self._refused("MemberUpdate", rpc_errors.MEMBER_NOT_FOUND, ID=newcomer.id, peerURLs=[url])
+
+    async def look(self) -> None:
+        """Any member tells the list as it is."""
+        answer = await self._ask("MemberList", linearizable=True)
+        self._compare("a question", answer.members)
+
+    def _compare(self, what: str, found: Sequence[rpc.Member]) -> None:
+        shown = [Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in found]
+        by_id = partial(sorted, key=lambda member: member.id)
+        self.guest.same(f"the members after {what}", by_id(shown), by_id(self.members))
+
+    async def _call(self, method: str, **fields: Any) -> Any:
+        path = f"/etcdserverpb.Cluster/{method}"
+        request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
+        async with _one_member(self.guest) as client:
+            return await self.guest.answer(method, partial(client.call, path, request, read), client=client)
+
+    async def _ask(self, method: str, **fields: Any) -> Any:
+        answer = await self._call(method, **fields)
+        self.guest.must(not isinstance(answer, RpcError), f"{method} {fields} was refused: {answer}")
+        return answer
+
+    async def _refused(self, method: str, refusal: RpcError, **fields: Any) -> None:
+        answer = await self._call(method, **fields)
+        self.guest.same(f"the answer to {method} {fields}", str(answer), refusal.message)

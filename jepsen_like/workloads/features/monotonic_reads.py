@@ -1,0 +1,89 @@
+"""Monotonic reads per member: a serializable read never returns a revision below one that the same member
+has returned before, across restarts.
+
+For each member, one task writes and another one reads, retrying until the member responds. After a crash, a
+read is therefore among the first requests that the restarted member receives.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from tercet.core.rpc_errors import RpcError
+from tercet.net.client.rpc import Client
+from tercet.sim.faults.operator import LOGIN
+
+from .base import Doubt, Guest
+
+__all__ = ["play_monotonic_reads"]
+
+_READS: Final = 100  # per member and iteration
+_READ_PAUSE_MS: Final = 60
+_WRITE_PAUSE_MS: Final = 200
+_FAILURES_MAX: Final = 10  # failed reads in one iteration
+_CALL_SECONDS: Final = 1.0
+
+
+async def play_monotonic_reads(guest: Guest) -> None:
+    """Run one iteration on all members concurrently."""
+
+    async def check(member: int) -> None:
+        async with guest.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN) as client:
+            session = _Session(guest, client)
+            await guest.together(session.write, session.read)
+
+    await guest.together(*(partial(check, member) for member in range(len(guest.setting.endpoints))))
+
+
+class _Session:
+    """The requests to one endpoint, and the highest revisions in its responses."""
+
+    def __init__(self, guest: Guest, client: Client) -> None:
+        self._guest, self._client = guest, client
+        self._key = guest.name().encode()
+        self._highest: dict[int, int] = {}  # by member ID: a replacement may take over the endpoint
+        self._done = False
+
+    async def write(self) -> None:
+        """Write until ``read`` has ended."""
+        guest, client = self._guest, self._client
+        while not self._done:
+            with suppress(Doubt):
+                put = await guest.answer("put", partial(client.put, self._key, b"v"), client=client)
+                if not isinstance(put, RpcError):
+                    self._record(put.header.member_id, put.header.revision)
+            await guest.clock.sleep(guest.draw.randint(1, _WRITE_PAUSE_MS) / 1000)
+
+    async def read(self) -> None:
+        """Read repeatedly. Raises ``Wrong`` for a stale read and ``Doubt`` after too many failures."""
+        guest, failures = self._guest, 0
+        try:
+            for _ in range(_READS):
+                try:
+                    await self._read_once()
+                except Doubt:
+                    failures += 1
+                    if failures == _FAILURES_MAX or guest.setting.stop.is_set():
+                        raise
+                if guest.setting.stop.is_set():
+                    return
+                await guest.clock.sleep(guest.draw.randint(1, _READ_PAUSE_MS) / 1000)
+        finally:
+            self._done = True
+
+    async def _read_once(self) -> None:
+        guest, client, highest = self._guest, self._client, dict(self._highest)
+        read = await guest.answer("get", partial(client.get, self._key, serializable=True), client=client)
+        if isinstance(read, RpcError):
+            raise read
+        revision, before = read.header.revision, highest.get(read.header.member_id, 0)
+        guest.must(
+            revision >= before,
+            f"a serializable read returned revision {revision} from a member that had returned {before}",
+        )
+        self._record(read.header.member_id, revision)
+
+    def _record(self, member_id: int, revision: int) -> None:
+        self._highest[member_id] = max(revision, self._highest.get(member_id, 0))

@@ -1,0 +1,226 @@
+"""Which guests there are, what members need for them, and which a seed invites."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+
+from tercet.core.statemachine.definition import definition_of
+from tercet.core.suggest import no_such
+from tercet.sim.cluster import SIGNED_TOKENS
+from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule
+
+from ..clients.gateway import by_gateway
+from ..recorder import Recorder
+from .auth.permissions import play_permissions
+from .auth.tokens import LIFE_SECONDS, play_tokens
+from .auto_compaction import RETENTION_SECONDS, play_past
+from .base import Scene, be_guest
+from .client_api import play_library
+from .concurrency.lock import play_contests
+from .concurrency.queues import play_queues
+from .heavy_writes import play_rush
+from .large_range import play_readers
+from .leases import play_leases
+from .ledger import Ledger
+from .membership import play_members
+from .monotonic_reads import play_monotonic_reads
+from .stale_read import play_hearsay
+from .state_machine_upgrade import Tally, TallyNext, play_upgrades
+from .state_machines import play_machines
+from .v2.keys import play_tree
+from .v2.ttl import play_ttls
+from .watchers import play_watchers
+
+if TYPE_CHECKING:
+    from tercet.sim.run import Setting
+
+__all__ = [
+    "GUESTS",
+    "Invitation",
+    "draw_guests",
+    "faults_for",
+    "guests_named",
+    "options_for",
+    "receive_guests",
+    "sizes_for",
+    "upgrade_for",
+]
+
+
+class Invitation(msgspec.Struct, frozen=True):
+    """One kind of guest.
+
+    ``pause_ms``: the longest pause between two scenes; longer for those that ask much. ``clients``: on so
+    many machines. ``fault``: without which there is little to see; it is on for nearly all of the run.
+    ``sizes``: small ones to draw from (``sim.faults.knobs``), without which what it looks for does not come
+    about. ``by_gateway``: it may ask the JSON gateway instead, which has all that it asks for.
+    ``upgrade``: fields of ``MemberConfig`` that members have after a rolling restart.
+    ``dated``: it counts by members' wall clocks, too.
+    ``drawn``: seeds of simulated runs may invite it; else it is for real processes, whose time is cheap.
+    """
+
+    scene: Scene
+    pause_ms: int
+    clients: int = 1
+    fault: str = ""
+    amount: int = 0  # of that fault
+    options: Mapping[str, Any] = {}  # fields of ``MemberConfig``
+    sizes: Mapping[str, tuple[int, ...]] = {}
+    by_gateway: bool = True
+    upgrade: Mapping[str, Any] = {}
+    dated: bool = False
+    drawn: bool = True
+
+
+GUESTS: Final[Mapping[str, Invitation]] = MappingProxyType(
+    {
+        "api-2": Invitation(play_tree, 2000, options={"enable_v2": True}, by_gateway=False),
+        "contests": Invitation(play_contests, 400, clients=3),
+        "hearsay": Invitation(
+            play_hearsay,
+            500,
+            fault="distance",
+            amount=40,
+            by_gateway=False,
+            sizes={"net.node.read_index.ROUNDS_IN_FLIGHT": (1, 1, 2)},
+        ),
+        "leases": Invitation(play_leases, 500),
+        "library": Invitation(play_library, 1500),
+        "machines": Invitation(play_machines, 1500, options={"machines": (definition_of(Ledger),)}),
+        "members": Invitation(play_members, 800, options={"strict_reconfig_check": False}, by_gateway=False),
+        "monotonic-reads": Invitation(play_monotonic_reads, 20),
+        "past": Invitation(play_past, 500, options={"auto_compaction_retention": RETENTION_SECONDS}),
+        "permissions": Invitation(play_permissions, 2000, fault="auth", by_gateway=False),
+        "queues": Invitation(play_queues, 800, clients=2),
+        "readers": Invitation(
+            play_readers,
+            2500,
+            by_gateway=False,
+            options={
+                "corrupt_check_time": 0.9,
+                "compact_hash_check_enabled": True,
+                "compact_hash_check_time": 0.7,
+            },
+            sizes={
+                "core.mvcc.incremental.FIRST_BATCH": (1,),
+                "core.mvcc.incremental.PAGE_KEYS": (1, 3, 10),
+                "limits.stream_queue_bytes": (500,),
+                "net.client.rpc.framing.STREAM_WINDOW": (300,),
+            },
+        ),
+        "rush": Invitation(play_rush, 5, clients=4, drawn=False),
+        "signed-tokens": Invitation(
+            play_tokens,
+            500,
+            fault="auth",
+            by_gateway=False,
+            dated=True,
+            options={"auth_token": SIGNED_TOKENS},
+        ),
+        "tokens": Invitation(
+            play_tokens, 500, fault="auth", by_gateway=False, options={"auth_token_ttl": LIFE_SECONDS}
+        ),
+        "ttls": Invitation(play_ttls, 100, options={"enable_v2": True}, by_gateway=False, dated=True),
+        "upgrades": Invitation(
+            play_upgrades,
+            50,
+            clients=3,
+            fault="rolling-restart",
+            options={"machines": (definition_of(Tally),)},
+            upgrade={"machines": (definition_of(TallyNext),)},
+        ),
+        "watchers": Invitation(
+            play_watchers,
+            500,
+            options={"watch_progress_notify_interval": 1.0},
+            sizes={
+                "limits.stream_queue_bytes": (500,),
+                "net.client.rpc.framing.STREAM_WINDOW": (300,),
+                "net.server.services.watch_hub._MANY_EVENTS": (2, 10_000),
+                "net.server.services.watcher._MAX_PENDING": (1, 5),
+            },
+        ),
+    }
+)
+_FEWEST, _MOST = 1, 2  # guests that a seed invites
+_BY_GATEWAY: Final = 0.25  # of those that may
+
+
+def draw_guests(draw: random.Random) -> tuple[str, ...]:
+    """The guests of a run."""
+    known = [name for name, guest in GUESTS.items() if guest.drawn]
+    return tuple(sorted(draw.sample(known, min(len(known), draw.randint(_FEWEST, _MOST)))))
+
+
+def guests_named(text: str) -> tuple[str, ...] | None:
+    """The guests that an option names, with commas; ``all``, ``none``, or "": as each seed draws them.
+
+    Raises:
+        ValueError: there is none of that name; it lists those there are.
+    """
+    if not text:
+        return None
+    if text == "all":
+        return tuple(GUESTS)
+    names = () if text == "none" else tuple(name.strip() for name in text.split(","))
+    for name in names:
+        if name not in GUESTS:
+            raise ValueError(no_such("guest", name, GUESTS))
+    return names
+
+
+def faults_for(guests: Iterable[str], schedule: Schedule, seconds: float) -> Schedule:
+    """The schedule with the faults that these guests need, if it has none of them."""
+    last = round(seconds * 1000)
+    needed = {GUESTS[name].fault: GUESTS[name].amount for name in guests}
+    missing = needed.keys() - {"", *(fault.kind for fault in schedule)}
+    more = (
+        Fault(last // 20, kind, last - last // 20 if KINDS[kind].durations[1] else 0, (), needed[kind])
+        for kind in missing
+    )
+    return tuple(sorted((*schedule, *more)))
+
+
+def sizes_for(guests: Iterable[str], sizes: Mapping[str, int], seed: int) -> dict[str, int]:
+    """The sizes with those that these guests need; one that is small already stays."""
+    draw = stream(seed, "campaign/guests/sizes")
+    needed = {name: small for guest in guests for name, small in GUESTS[guest].sizes.items()}
+    return {**{name: draw.choice(small) for name, small in needed.items()}, **sizes}
+
+
+def options_for(guests: Iterable[str], others: Mapping[str, Any]) -> dict[str, Any]:
+    """Fields of ``MemberConfig`` for these guests, together with what somebody else needs."""
+    options = dict(others)
+    for name in guests:
+        for field, value in GUESTS[name].options.items():
+            both = (*options.get(field, ()), *value) if isinstance(value, tuple) else value
+            options[field] = both
+    return options
+
+
+def upgrade_for(guests: Iterable[str], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Which of these ``options`` members have otherwise after a rolling restart."""
+    found: dict[str, Any] = {}
+    for name in guests:
+        for field, value in GUESTS[name].upgrade.items():
+            before = {one.name: one for one in found.get(field, options.get(field, ()))}
+            found[field] = tuple({**before, **{one.name: one for one in value}}.values())
+    return found
+
+
+async def receive_guests(guests: Sequence[str], recorder: Recorder, setting: Setting) -> None:
+    """Be all guests that live on this client's machine, until ``setting.stop`` and a few seconds longer."""
+    async with trio.open_nursery() as nursery:
+        for place, name in enumerate(guests):
+            guest = GUESTS[name]
+            if (setting.number - place) % setting.count < guest.clients:
+                draw = setting.world.rng.stream(f"guests/{name}/way")
+                way = by_gateway(setting) if guest.by_gateway and draw.random() < _BY_GATEWAY else setting
+                nursery.start_soon(be_guest, name, guest.scene, guest.pause_ms, recorder, way)

@@ -1,0 +1,55 @@
+"""A snapshot as an administrator saves it: what was there, read out of the file by its own means."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from tercet.core.errors import OutcomeUnknown
+from tercet.core.etcd.snapshot import Import
+from tercet.core.mvcc.record import value_of
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc.values import KeyValue
+
+if TYPE_CHECKING:
+    from tercet.net.client.rpc import Client
+
+__all__ = ["save_keys"]
+
+_PATH: Final = "/etcdserverpb.Maintenance/Snapshot"
+_HASH_BYTES: Final = 32
+
+
+async def save_keys(client: Client, prefix: bytes) -> tuple[int, tuple[KeyValue, ...]]:
+    """Take a snapshot; its newest revision, and the keys in it that begin so, sorted.
+
+    Raises:
+        TercetError: as calls do; ``OutcomeUnknown`` when it took too long.
+        ValueError: the file does not end with its hash.
+    """
+    pieces: list[bytes] = []
+    with client.world.clock.timeout(client.request_timeout):
+        call = (await client.connection()).start(_PATH, client.metadata)
+        try:
+            call.send(rpc.SnapshotRequest().SerializeToString(), end=True)
+            while (message := await call.receive()) is not None:
+                pieces.append(rpc.SnapshotResponse.FromString(message).blob)
+        finally:
+            call.cancel()
+        return _keys_in(b"".join(pieces), prefix)
+    raise OutcomeUnknown("the snapshot did not come in time")
+
+
+def _keys_in(file: bytes, prefix: bytes) -> tuple[int, tuple[KeyValue, ...]]:
+    if sha256(file[:-_HASH_BYTES]).digest() != file[-_HASH_BYTES:]:
+        raise ValueError(f"a snapshot of {len(file)} bytes does not end with its hash")
+    saved = Import(lambda offset, length: file[offset : offset + length], len(file) - _HASH_BYTES)
+    newest = {record.key: record for record in saved.records() if record.key.startswith(prefix)}
+    rows = tuple(
+        KeyValue(
+            key, value_of(one.data or b""), one.create_revision, one.mod_revision, one.version, one.lease
+        )
+        for key, one in sorted(newest.items())
+        if one.version
+    )
+    return saved.last_revision(), rows

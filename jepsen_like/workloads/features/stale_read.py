@@ -1,0 +1,92 @@
+"""What somebody was told by one member, every other member knows, too, whoever asks it, and however.
+
+Members are far from each other, and clients near theirs (the fault ``distance``): news by way of a client
+comes to a member before the members' own. One writes number after number at one member, and asks another
+one for each; others ask that one all the time, so that mostly some question is under way already.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from tercet.core.rpc_errors import RpcError
+from tercet.net.client.rpc import Client, Get
+from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.client.rpc.values import GetResult
+from tercet.sim.faults.operator import LOGIN
+
+from .base import Guest
+
+__all__ = ["play_hearsay"]
+
+_NUMBERS: Final = (4, 12)  # written in a scene
+_ASKING: Final = 2
+_PAUSE_MS: Final = 200
+_CALL_SECONDS: Final = 2.0
+
+
+async def play_hearsay(guest: Guest) -> None:
+    """One scene."""
+    count = len(guest.setting.endpoints)
+    here, there = guest.draw.sample(range(count), 2) if count > 1 else (0, 0)
+    async with _at(guest, here) as writer, _at(guest, there) as asker:
+        await _News(guest, writer, asker).spread()
+
+
+def _at(guest: Guest, member: int) -> Client:
+    return guest.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN)
+
+
+class _News:
+    """One key, and the newest revision of it that anybody was told."""
+
+    def __init__(self, guest: Guest, writer: Client, asker: Client) -> None:
+        self.guest, self.writer, self.asker = guest, writer, asker
+        self.key = guest.name().encode()
+        self.told = 0
+        self.over = False
+
+    async def spread(self) -> None:
+        """Write and ask at the same time."""
+        await self.guest.together(self._write, *[self._ask_again] * _ASKING)
+
+    async def _write(self) -> None:
+        try:
+            for number in range(self.guest.draw.randrange(*_NUMBERS)):
+                call = partial(self.writer.put, self.key, b"%d" % number)
+                answer = await self.guest.answer("put", call, value=number, client=self.writer)
+                if isinstance(answer, RpcError):
+                    raise answer
+                self.told = max(self.told, answer.header.revision)
+                await self._ask()
+        finally:
+            self.over = True
+
+    async def _ask_again(self) -> None:
+        while not self.over:
+            await self._ask()
+            await self.guest.clock.sleep(self.guest.draw.randrange(_PAUSE_MS) / 1000)
+
+    async def _ask(self) -> None:
+        known, found = self.told, await self._newest()
+        self.guest.must(found >= known, f"a member knows of revision {found}, another had told {known}")
+        self.told = max(self.told, found)
+
+    async def _newest(self) -> int:
+        """The revision at which the key was changed last, as a member says; 0: it knows of none."""
+        end = self.guest.draw.choice((b"", prefix_end(self.key)))
+
+        async def alone() -> GetResult:
+            return await self.asker.get(self.key, range_end=end)
+
+        async def within() -> GetResult:
+            found = (await self.asker.txn((), (Get(self.key, end),))).responses[0]
+            assert isinstance(found, GetResult)
+            return found
+
+        call = self.guest.draw.choice((alone, within))
+        answer = await self.guest.answer("get", call, client=self.asker)
+        if isinstance(answer, RpcError):
+            raise answer
+        return answer.kvs[0].mod_revision if answer.kvs else 0

@@ -1,0 +1,113 @@
+"""State machines of users: each call is also made on an ordinary object of the class, which must agree."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from functools import partial
+from typing import Any, Final
+
+from tercet.core.errors import Rejected
+from tercet.core.rpc_errors import RpcError
+from tercet.core.statemachine.declare import Method
+from tercet.net.client.state_machines import call_machine
+
+from .base import Guest
+from .ledger import Everything, Ledger
+
+__all__ = ["play_machines"]
+
+_STEPS: Final = (10, 40)
+_TOGETHER: Final = (3, 9)
+_NAMES: Final = ("ann", "bob", "cy", "ößi", "")
+
+
+async def play_machines(guest: Guest) -> None:
+    """One scene."""
+    both = _Both(guest)
+    await both.call(Ledger.begin, both.scene)
+    for _ in range(guest.draw.randrange(*_STEPS)):
+        await both.step()
+    await both.compare()
+    guest.later = both.compare
+
+
+class _Both:
+    """The cluster's machine, and one of our own."""
+
+    def __init__(self, guest: Guest) -> None:
+        self.guest, self.draw = guest, guest.draw
+        self.scene = guest.recorder.time(guest.setting.now())
+        self.own = Ledger()
+        self.serial = 0
+
+    async def step(self) -> None:
+        """One call of some kind."""
+        name, other = self.draw.choice(_NAMES), self.draw.choice(_NAMES)
+        match self.draw.randrange(14):
+            case 0 | 1 | 2 | 3:
+                amount, note = self.draw.randrange(-20, 30), self.draw.choice(("", "", name * 30, "x"))
+                await self.call(Ledger.pay, self.scene, name, amount, note)
+            case 4:
+                await self.call(Ledger.lend, self.scene, name, other, self.draw.randrange(9) / 4)
+            case 5:
+                await self.call(Ledger.close, self.scene, name)
+            case 6:
+                await self.call(Ledger.close_last, self.scene)
+            case 7:
+                await self.call(Ledger.mark, self.scene, self.draw.randrange(-5, 5))
+            case 8:
+                await self.call(Ledger.balance, name)
+            case 10:
+                await self.pay_together()
+            case 9:
+                await self.call(
+                    Ledger.shuffle, self.scene, self.draw.choices(_NAMES, k=self.draw.randrange(8))
+                )
+            case 11 | 12:
+                await self.call(Ledger.rotate, self.scene, self.draw.sample(range(-5, 5), 3))
+            case _:
+                await self.compare()
+
+    async def call(self, method: Method[..., Any], *arguments: Any) -> None:
+        """Call both; the same must come of it."""
+        call = partial(call_machine, self.guest.client, method, arguments, {})
+        text = str(arguments[1:])
+        found = await self.guest.answer(method.name, call, value=text)
+        if method is Ledger.begin and not isinstance(found, RpcError):
+            found = 0  # how many there were depends on the scenes before
+        before = deepcopy(self.own)
+        try:
+            wanted = method.function(self.own, *arguments)
+        except (Rejected, KeyError) as error:
+            self.own = before
+            self.guest.must(isinstance(found, RpcError), f"{method.name}{text}: {found}, should be refused")
+            self.guest.must(str(error) in str(found), f"{method.name}{text}: {found}, should be {error}")
+            return
+        self.guest.same(f"{method.name}{text}", found, wanted)
+
+    async def pay_together(self) -> None:
+        """Open several accounts at once, in an order that the cluster chooses: calls travel in company."""
+        self.serial += 1
+        names = [f"{self.serial}/{number}" for number in range(self.draw.randrange(*_TOGETHER))]
+
+        async def pay(name: str) -> None:
+            call = partial(call_machine, self.guest.client, Ledger.pay, (self.scene, name, 1), {})
+            self.guest.same(f"what {name} has", await self.guest.ask("pay", call, value=name), 1)
+
+        await self.guest.together(*(partial(pay, name) for name in names))
+        found = await self.everything()
+        order = [name for name, _ in found.accounts if name in names]
+        self.guest.same("who was paid", sorted(order), names)
+        for name in order:
+            Ledger.pay.function(self.own, self.scene, name, 1)
+        self.guest.same("the state", found, self.own.everything())
+
+    async def everything(self) -> Everything:
+        """The state as the cluster says it is."""
+        call = partial(call_machine, self.guest.client, Ledger.everything, (), {})
+        found: Everything = await self.guest.ask("everything", call)
+        return found
+
+    async def compare(self) -> None:
+        """The whole state is the same."""
+        self.guest.same("the state", await self.everything(), self.own.everything())

@@ -1,0 +1,1 @@
+"""Workloads for the v2 API: keys, TTLs and auth."""

@@ -1,0 +1,208 @@
+"""Users and roles of API 2: what they are told to be, and what they allow, also to who changes a password.
+
+One member is told of users and roles, and shows them; another one is asked for keys. Each answers by its own
+state, so it has to come as far as the first, and a connection that breaks ends the scene, because the member
+may have been started anew, and be behind. A while later all of it is there still.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from tercet.core.errors import OutcomeUnknown
+from tercet.jepsen_like.workloads.clients.v2 import V2Client
+
+from ..base import Doubt, Guest
+
+__all__ = ["play_access"]
+
+T = TypeVar("T")
+
+_ROOT: Final = ("root", "root's")
+_STEPS: Final = (6, 20)
+_TRIES: Final = 8
+_CHANGED: Final = 0.2  # before so many, the password
+_ROLES: Final = "rst"
+_CALL_SECONDS: Final = 2.0
+_OK, _MADE, _REFUSED, _UNKNOWN, _CONFLICT = 200, 201, 401, 404, 409
+_KINDS: Final = ("read", "write")
+
+#: Patterns of keys to read, and to write.
+_Rights = tuple[set[str], set[str]]
+
+
+async def play_access(guest: Guest) -> None:
+    """One scene."""
+    scene = _Scene(guest)
+    async with scene.members():
+        await scene.begin()
+        for _ in range(guest.draw.randrange(*_STEPS)):
+            await guest.draw.choice((scene.change_role, scene.change_role, scene.change_user, scene.look))()
+        await scene.look()
+    guest.later = scene.finish
+
+
+class _Scene:
+    def __init__(self, guest: Guest) -> None:
+        self.guest, self.draw = guest, guest.draw
+        self.name = guest.name().replace("/", "-")
+        self.directory = f"/g/{self.name}"
+        self.roles: dict[str, _Rights] = {}
+        self.held: set[str] = set()  # by the user, whether there is such a role or not
+        self.passwords = ["wrong", "first"]  # of the user, the right one last
+
+    @asynccontextmanager
+    async def members(self) -> AsyncIterator[None]:
+        """Be able to ask one member as root, and one as everybody."""
+        logins = (_ROOT, _ROOT, (self.name, self.passwords[-1]), (self.name, self.passwords[-2]), None)
+        urls = self.guest.setting.endpoints
+        one, other = (self.draw.choice(urls).removeprefix("http://").partition(":")[0] for _ in range(2))
+        async with AsyncExitStack() as stack:
+            self.root, self.witness, self.user, self.liar, self.nobody = [
+                await stack.enter_async_context(V2Client(self.guest.setting.world, host, login=login))
+                for host, login in zip((one, *[other] * 4), logins, strict=True)
+            ]
+            await self._catch_up(self.root)
+            yield
+
+    async def finish(self) -> None:
+        """All is as it was left, and allows what it says."""
+        async with self.members():
+            await self.look()
+            await self.try_all()
+
+    async def _catch_up(self, root: V2Client) -> None:
+        """Have a member come as far as all others."""
+        await self._ask("get", partial(root.ask, "GET", "/g", quorum="true"), "/g")
+
+    async def _ask(self, f: str, call: Callable[[], Awaitable[T]], key: str) -> T:
+        async def in_time() -> T:
+            with self.guest.clock.timeout(_CALL_SECONDS):
+                return await call()
+            raise OutcomeUnknown("no answer in time")
+
+        return await self.guest.ask(f, in_time, key=key)
+
+    async def page(self, method: str, path: str, **fields: Any) -> tuple[int, Any]:
+        """A request about users or roles, as root."""
+        body = msgspec.json.encode(fields).decode() if fields else ""
+        call = partial(self.root.page, method, f"/v2/auth/{path}", body)
+        status, found = await self._ask(method.lower(), call, path)
+        if status >= 500:
+            raise Doubt(f"{path}: {status} {found}")
+        return status, found
+
+    async def expect(self, wanted: int, method: str, path: str, **fields: Any) -> Any:
+        """As ``page``, with a status that is known; what the answer says."""
+        status, found = await self.page(method, path, **fields)
+        self.guest.same(f"the status of {method} {path} {fields}", status, wanted)
+        return found
+
+    async def begin(self) -> None:
+        """Make the user; root may be there already."""
+        await self.page("PUT", "users/root", user=_ROOT[0], password=_ROOT[1])
+        await self.expect(_MADE, "PUT", f"users/{self.name}", user=self.name, password=self.passwords[-1])
+
+    # -- changes ----------------------------------------------------------------------------------
+
+    def _role(self) -> str:
+        return f"{self.name}-{self.draw.choice(_ROLES)}"
+
+    def _pattern(self) -> str:
+        """One key, or all that begin so."""
+        return f"{self.directory}/{self.draw.choice(('a', 'ab', 'b/c'))}{self.draw.choice(('', '*'))}"
+
+    async def change_role(self) -> None:
+        """Make a role, give it more or less, or delete it."""
+        name, pattern, kind = self._role(), self._pattern(), self.draw.randrange(2)
+        path, rights = f"roles/{name}", self.roles.get(name)
+        keys = {"kv": {_KINDS[kind]: [pattern]}}
+        if self.draw.random() < 0.15:
+            await self.expect(_OK if rights else _UNKNOWN, "DELETE", path)
+            self.roles.pop(name, None)
+        elif rights is None:
+            await self.expect(_MADE, "PUT", path, role=name, permissions=keys)
+            self.roles[name] = ({pattern}, set()) if kind == 0 else (set(), {pattern})
+        elif pattern in rights[kind]:
+            await self.expect(_CONFLICT, "PUT", path, role=name, grant=keys)
+            await self.expect(_OK, "PUT", path, role=name, revoke=keys)
+            rights[kind].remove(pattern)
+        else:
+            await self.expect(_OK, "PUT", path, role=name, grant=keys)
+            rights[kind].add(pattern)
+
+    async def change_user(self) -> None:
+        """Give the user a role, or take it."""
+        role, path = self._role(), f"users/{self.name}"
+        if role in self.held:
+            await self.expect(_CONFLICT, "PUT", path, user=self.name, grant=[role])
+            await self.expect(_OK, "PUT", path, user=self.name, revoke=[role])
+        else:
+            await self.expect(_CONFLICT, "PUT", path, user=self.name, revoke=[role])
+            await self.expect(_OK, "PUT", path, user=self.name, grant=[role])
+        self.held ^= {role}
+
+    async def change_password(self) -> None:
+        """The old one opens nothing any more, wherever it did."""
+        self.passwords.append(f"{len(self.passwords)}th")
+        await self.expect(_OK, "PUT", f"users/{self.name}", user=self.name, password=self.passwords[-1])
+        self.liar.login, self.user.login = ((self.name, one) for one in self.passwords[-2:])
+        await self._catch_up(self.witness)
+
+    async def look(self) -> None:
+        """All is told as it was made."""
+        for name, rights in self.roles.items():
+            self.guest.same(
+                f"role {name}", _rights_in(await self.expect(_OK, "GET", f"roles/{name}")), rights
+            )
+        there = self.held <= set(self.roles)
+        found = await self.expect(_OK if there else _UNKNOWN, "GET", f"users/{self.name}")
+        if there:
+            told = {role["role"]: _rights_in(role) for role in found.get("roles") or ()}
+            self.guest.same("the user's roles", told, {name: self.roles[name] for name in self.held})
+
+    # -- what they allow --------------------------------------------------------------------------
+
+    async def try_all(self) -> None:
+        """With requests being checked, each may what roles say, and who has no name may everything."""
+        await self.page("PUT", "enable")
+        await self._catch_up(self.witness)
+        tried: list[tuple[str, bool, bool]] = []
+        for _ in range(_TRIES):
+            if self.draw.random() < _CHANGED:
+                await self.change_password()
+            key, kind = (
+                f"{self.directory}/{self.draw.choice(('a', 'ab', 'b/c', 'b'))}",
+                self.draw.randrange(2),
+            )
+            for who, may in (
+                (self.user, self._may(key, kind)), (self.liar, False), (self.nobody, True),
+            ):  # fmt: skip
+                call = partial(
+                    who.ask, *(("PUT", key) if kind else ("GET", key)), **({"value": "x"} if kind else {})
+                )
+                reply = await self._ask("try", call, key)
+                tried.append(
+                    (f"{_KINDS[kind]} {key} with {self.held} of {self.roles}", reply.status != _REFUSED, may)
+                )
+        _, switch = await self.page("GET", "enable")
+        if switch != {"enabled": True}:
+            raise Doubt("requests were not checked")
+        for what, found, wanted in tried:
+            self.guest.same(f"whether somebody may {what}", found, wanted)
+        await self.expect(_OK, "DELETE", "enable")
+        await self.expect(_OK, "DELETE", f"users/{self.name}")
+
+    def _may(self, key: str, kind: int) -> bool:
+        patterns = {one for role in self.held & set(self.roles) for one in self.roles[role][kind]}
+        return any(key.startswith(one[:-1]) if one.endswith("*") else key == one for one in patterns)
+
+
+def _rights_in(role: Any) -> _Rights:
+    keys = role["permissions"]["kv"]
+    return set(keys["read"] or ()), set(keys["write"] or ())

@@ -1,0 +1,165 @@
+"""Watches beside each other: some begin, some end, and each of the others goes on to be told all of its own.
+
+A scene has several at a time on the same few keys: on one key, on all that begin alike, on those from one to
+another; from now on, or from the past. Whoever is asked says up to which revision it was told everything;
+what it was told until then must be each event of its range, once, in order, with what was there before.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from tercet.net.client.rpc import Compacted, Event, Put, WatchCancelled
+from tercet.net.client.rpc.prefix import prefix_end
+from tercet.net.client.rpc.watch import Watch
+
+from .base import Doubt, Guest
+from .kv_model import OwnKeys
+
+__all__ = ["play_watchers"]
+
+#: Some begin like others, and prefixes of each length are watched by several.
+_NAMES: Final = ("a", "aa", "ab", "abc", "b", "ba", "bb", "c")
+_STEPS: Final = (12, 36)
+_FILLING: Final = (0, 0, 250)  # bytes: who does not listen falls behind
+_WATCHES_MAX: Final = 6
+_SILENCE_SECONDS: Final = 0.2  # before a watch is asked how far it is
+_PATIENCE_SECONDS: Final = 3.0
+
+
+class _Ear(msgspec.Struct):
+    """One watch. ``since``: the first revision that it is to be told."""
+
+    watch: Watch
+    start: bytes
+    end: bytes
+    since: int
+    told: list[Event] = []
+
+
+async def play_watchers(guest: Guest) -> None:
+    """One scene."""
+    scene = _Scene(guest)
+    try:
+        steps = (
+            scene.put,
+            scene.put,
+            scene.put,
+            scene.delete,
+            scene.swap,
+            scene.open,
+            scene.open,
+            scene.leave,
+        )
+        for _ in range(guest.draw.randrange(*_STEPS)):
+            await guest.draw.choice(steps)()
+        for ear in list(scene.ears):
+            await scene.hear(ear)
+    finally:
+        for ear in scene.ears:
+            await ear.watch.__aexit__()
+    guest.later = scene.finish
+
+
+class _Scene:
+    def __init__(self, guest: Guest) -> None:
+        self.guest, self.draw, self.client = guest, guest.draw, guest.client
+        self.keys = OwnKeys(guest, guest.name())
+        self.ears: list[_Ear] = []
+        self.serial = 0
+
+    async def finish(self) -> None:
+        """All is as it was left, and a watch tells of it."""
+        await self.keys.look()
+        await self.keys.watch_again()
+
+    # -- changes ----------------------------------------------------------------------------------
+
+    def _value(self) -> bytes:
+        self.serial += 1
+        return b"%d" % self.serial + b"." * self.draw.choice(_FILLING)
+
+    def _key(self) -> bytes:
+        return self.keys.key(self.draw.choice(_NAMES))
+
+    async def put(self) -> None:
+        """Put one key."""
+        key, value = self._key(), self._value()
+        done = await self.guest.ask("put", partial(self.client.put, key, value), key=key.decode())
+        self.keys.put(key, value, 0, done.header.revision)
+
+    async def swap(self) -> None:
+        """Put several keys in one revision."""
+        puts = [Put(self.keys.key(name), self._value()) for name in self.draw.sample(_NAMES, 3)]
+        done = await self.guest.ask("swap", partial(self.client.txn, (), puts), key=puts[0].key.decode())
+        for one in puts:
+            self.keys.put(one.key, one.value, 0, done.header.revision)
+
+    async def delete(self) -> None:
+        """Delete all that begin like one."""
+        key = self._key()
+        end = prefix_end(key)
+        done = await self.guest.ask(
+            "delete", partial(self.client.delete, key, range_end=end), key=key.decode()
+        )
+        gone = [other for other in self.keys.rows if key <= other < end]
+        self.guest.same("how many were deleted", done.deleted, len(gone))
+        self.keys.delete(gone, done.header.revision)
+
+    # -- watches ----------------------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Begin to watch, from now on or from a revision at which something changed."""
+        if len(self.ears) == _WATCHES_MAX:
+            await self.leave()
+        first, last = sorted(self.draw.sample(_NAMES, 2))
+        start = self.keys.key(first)
+        end = self.draw.choice((b"", prefix_end(start), prefix_end(start), self.keys.key(last)))
+        since = self.draw.choice((0, 0, *self.keys.revisions[-3:]))
+        watch = self.client.watch(
+            start, range_end=end, start_revision=since, prev_kv=True, progress_notify=True
+        )
+        with self.guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+            try:
+                await watch.__aenter__()
+            except (Compacted, WatchCancelled) as error:
+                raise Doubt(str(error)) from None
+        if scope.cancelled_caught:
+            await watch.__aexit__()
+            raise Doubt("no watch in time")
+        self.guest.tell("watch", key=f"{start.decode()}..{end.decode()}", value=watch.next_revision)
+        self.ears.append(_Ear(watch, start, end or start + b"\0", watch.next_revision))
+
+    async def leave(self) -> None:
+        """Have one watch say what it heard, and end it."""
+        if self.ears:
+            ear = self.draw.choice(self.ears)
+            if self.draw.random() < 0.5:
+                await self.hear(ear)
+            self.ears.remove(ear)
+            await ear.watch.__aexit__()
+            self.guest.tell("leave", key=f"{ear.start.decode()}..{ear.end.decode()}")
+
+    async def hear(self, ear: _Ear) -> None:
+        """Wait until a watch was told everything up to now, by its own word, and compare."""
+        with self.guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+            while ear.watch.next_revision <= self.keys.revision:
+                with self.guest.clock.timeout(_SILENCE_SECONDS) as silence:
+                    try:
+                        ear.told += (await ear.watch.receive()).events
+                    except (Compacted, WatchCancelled) as error:
+                        raise Doubt(str(error)) from None
+                if silence.cancelled_caught:
+                    await ear.watch.request_progress()
+        if scope.cancelled_caught:
+            self.guest.must(not self.guest.last, f"a watch from {ear.start!r} to {ear.end!r} is silent")
+            raise Doubt("the watch was not told everything in time")
+        told = [
+            (event.kv.mod_revision, event.kv.key, event.kv if event.kind == "put" else None)
+            for event in ear.told
+        ]
+        wanted = self.keys.events(ear.start, ear.end, ear.since)
+        self.guest.same(f"what a watch from {ear.start!r} to {ear.end!r} tells", told, wanted)

@@ -1,0 +1,245 @@
+"""Clients that read and write keys, several calls at a time each, with values that occur once.
+
+A ``Profile`` says how often each kind of call is made; the named ones in ``PROFILES`` are what campaigns
+choose from, and ``draws`` what a kind of call may ask. Some clients keep watches open beside their calls:
+what they are told is checked, and it is evidence for the calls whose answers were lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.statemachine.definition import definition_of
+from tercet.sim.faults.operator import USER, logged_in
+
+from ..history.format import Answer, Header, History, Operation
+from .admin import keep_up
+from .clients.gateway import GatewayClient
+from .clients.operations import perform
+from .features.registry import options_for, receive_guests, upgrade_for
+from .generator import DRAWS, PREFIX, PREFIX_END, Memory
+from .leases import hold_leases
+from .quota_recovery import make_room
+from .recorder import Recorder
+from .registers import Registers, use_registers
+from .v2 import use_v2
+from .watch import Follower
+
+if TYPE_CHECKING:
+    from tercet.net.client.rpc import Client
+    from tercet.sim.run import Setting
+
+__all__ = ["PROFILES", "Profile", "Workload", "is_limited"]
+
+CHECKPOINT_SECONDS: Final = 0.5
+_PAUSES: Final = 0.5  # after so many volleys; the others follow at once
+_REFUSED_SECONDS: Final = 0.1  # before somebody who got no answer asks again
+
+
+class Profile(msgspec.Struct, frozen=True, kw_only=True):
+    """How clients behave. ``weights`` are relative; ``pause_ms`` is the longest pause between two calls.
+
+    ``volleys``: so many calls at once, each time one of these numbers.
+    """
+
+    weights: Mapping[str, int]
+    volleys: tuple[int, ...] = (1, 1, 3, 8, 24)
+    keys: int = 4
+    plain: bool = False  # see ``draws.Memory``
+    pause_ms: int = 60
+    watchers: int = 2  # so many clients also watch
+    upkeep: bool = False  # one client compacts and compares hashes, too
+    gateway: bool = False  # one client calls through the JSON gateway, and one watches through it
+    request_seconds: float = 5.0
+    leases: bool = False  # hold leases instead of making the calls
+    machine: bool = False  # call a state machine of users instead
+    v2: bool = False  # speak API 2 instead
+    limited: bool = False  # for servers that have no more than Kubernetes needs; never drawn
+    ttls: tuple[int, int] = (2, 4)  # of leases, seconds: from, below
+    options: Mapping[str, Any] = {}  # fields of ``MemberConfig``
+    motifs: tuple[str, ...] = ()  # of ``motifs.MOTIFS``, that show most of it
+
+
+PROFILES: Final[Mapping[str, Profile]] = MappingProxyType(
+    {
+        "mix": Profile(
+            weights={
+                "put": 30, "get": 12, "stale-get": 6, "range": 16, "past-get": 4, "delete": 5,
+                "delete-range": 1, "cas": 8, "swap": 4, "txn": 12, "fill": 1,
+            },
+            upkeep=True,
+            gateway=True,
+        ),
+        "register": Profile(
+            weights={"put": 50, "get": 50}, keys=2, watchers=0, volleys=(1,), plain=True
+        ),
+        "txn": Profile(weights={"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3, watchers=1),
+        "append": Profile(weights={"append": 60, "get": 40}, keys=2, watchers=1),
+        "lease": Profile(weights={}, leases=True, request_seconds=1.5, motifs=("to-and-fro",)),
+        "checkpoint": Profile(
+            weights={},
+            leases=True,
+            ttls=(12, 13),
+            request_seconds=1.5,
+            options={"enable_lease_checkpoint": True, "lease_checkpoint_interval": CHECKPOINT_SECONDS},
+        ),
+        "watch": Profile(
+            weights={"put": 60, "delete": 15, "delete-range": 3, "swap": 12, "get": 10},
+            watchers=5,
+            gateway=True,
+        ),
+        "quota": Profile(
+            weights={"put": 60, "swap": 10, "get": 20, "past-get": 5, "delete": 5},
+            watchers=1,
+            options={"quota_backend_bytes": 48 << 10},
+        ),
+        "machine": Profile(
+            weights={}, machine=True, watchers=0, options={"machines": (definition_of(Registers),)}
+        ),
+        "v2": Profile(weights={}, v2=True, keys=3, options={"enable_v2": True}),
+        "kubernetes": Profile(
+            weights={"cas": 45, "drop": 10, "get": 25, "list": 20}, plain=True, limited=True
+        ),
+    }
+)  # fmt: skip
+
+
+def is_limited(profile: str) -> bool:
+    """The profile asks for no more than Kubernetes does."""
+    return profile in PROFILES and PROFILES[profile].limited
+
+
+class Workload:
+    """One run's clients and their record; what ``sim.run`` calls an experiment.
+
+    Args:
+        seed: goes into the history's header; the clients draw from their own worlds.
+        profile: how they behave.
+        fast_clocks: see ``history.Header``.
+        guests: see ``workloads.guests``.
+    """
+
+    def __init__(
+        self, seed: int, profile: Profile, *, fast_clocks: float = 0.0, guests: tuple[str, ...] = ()
+    ) -> None:
+        self.profile = profile
+        model = "cas-register" if profile.machine else "v2" if profile.v2 else "etcd"
+        retention = options_for(guests, profile.options).get("auto_compaction_retention", 0.0)
+        self.recorder = Recorder(
+            Header(model=model, seed=seed, fast_clocks=fast_clocks, guests=guests, retention=retention)
+        )
+
+    @property
+    def options(self) -> Mapping[str, Any]:
+        """Fields of ``MemberConfig`` that every member needs for it."""
+        return options_for(self.recorder.header.guests, self.profile.options)
+
+    @property
+    def upgrade(self) -> Mapping[str, Any]:
+        """Fields that members have otherwise after a rolling restart."""
+        return upgrade_for(self.recorder.header.guests, self.options)
+
+    @property
+    def operations(self) -> int:
+        """How many operations were asked so far."""
+        return self.recorder.asked
+
+    def history(self) -> History:
+        """What was recorded."""
+        return self.recorder.history()
+
+    async def client(self, setting: Setting) -> None:
+        """Be one client until ``setting.stop``, and finish the call that is open then."""
+        self.recorder.tries_again = setting.tries_again
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(receive_guests, self.recorder.header.guests, self.recorder, setting)
+            await self._own_calls(setting)
+
+    async def _own_calls(self, setting: Setting) -> None:
+        if self.profile.v2:
+            watches = setting.number < self.profile.watchers
+            pause_ms = self.profile.pause_ms
+            await use_v2(self.recorder, setting, keys=self.profile.keys, pause_ms=pause_ms, watches=watches)
+            return
+        async with (
+            setting.client(request_timeout=self.profile.request_seconds, login=USER) as client,
+            self._listener(setting) as listener,
+            trio.open_nursery() as beside,
+        ):
+            beside.start_soon(self._notice_healing, setting)
+            follower = None
+            if setting.number < self.profile.watchers:
+                span = (PREFIX, PREFIX_END)
+                follower = Follower(listener, self.recorder, setting, span, scribe=setting.number == 0)
+                follower.limited = self.profile.limited
+                beside.start_soon(follower.follow)
+            async with trio.open_nursery() as work:
+                if self.profile.upkeep and setting.number == 1:
+                    work.start_soon(keep_up, self.recorder, setting)
+                await self._work(setting, client)
+            if follower is not None:
+                await follower.finish(self.recorder.newest)
+            beside.cancel_scope.cancel()
+
+    def _listener(self, setting: Setting) -> Client:
+        """Who watches."""
+        client = setting.client(login=USER)
+        return GatewayClient(client, USER) if self.profile.gateway and setting.number == 1 else client
+
+    async def _work(self, setting: Setting, client: Client) -> None:
+        """The profile's own calls, until ``setting.stop``."""
+        if self.profile.machine:
+            await use_registers(self.recorder, setting, client, self.profile.pause_ms)
+        elif self.profile.leases:
+            await hold_leases(self.recorder, setting, client, PREFIX, PREFIX_END, self.profile.ttls)
+        elif self.profile.gateway and setting.number == 2:
+            async with GatewayClient(client, USER) as other:
+                await _Caller(self, setting, other).run()
+        else:
+            await _Caller(self, setting, client).run()
+
+    async def _notice_healing(self, setting: Setting) -> None:
+        await setting.stop.wait()
+        self.recorder.healed(setting.now())
+
+
+class _Caller:
+    """One process: draws calls, makes them, remembers what it saw, and pauses now and then."""
+
+    def __init__(self, workload: Workload, setting: Setting, client: Client) -> None:
+        self.recorder, self.setting, self.client = workload.recorder, setting, client
+        self.profile = workload.profile
+        self.draw = setting.world.rng.stream("calls")
+        self.memory = Memory(self.draw, str(setting.number), self.profile.keys, plain=self.profile.plain)
+        self.kinds = list(self.profile.weights)
+        self.weights = list(self.profile.weights.values())
+
+    async def run(self) -> None:
+        """Volleys of calls, each of them after the answers to the last."""
+        setting, draw = self.setting, self.draw
+        while not setting.stop.is_set():
+            async with trio.open_nursery() as nursery:
+                for _ in range(draw.choice(self.profile.volleys)):
+                    nursery.start_soon(self._call)
+            if draw.random() < _PAUSES:
+                await setting.world.clock.sleep(draw.randrange(1, self.profile.pause_ms + 1) / 1000)
+
+    async def _call(self) -> None:
+        setting = self.setting
+        kind = self.draw.choices(self.kinds, self.weights)[0]
+        asked = DRAWS[kind](self.memory, Operation(setting.number, kind, 0, key=self.memory.key()))
+        action = partial(logged_in, self.client, partial(perform, self.client, asked))
+        answer = await self.recorder.call(asked, action, setting.now)
+        if isinstance(answer, Answer):
+            self.memory.learn(asked, answer)
+            return
+        if self.recorder.last_error == rpc_errors.NO_SPACE.message:
+            await make_room(setting, self.recorder)
+        await setting.world.clock.sleep(_REFUSED_SECONDS)

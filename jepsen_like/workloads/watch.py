@@ -1,0 +1,307 @@
+"""Watches that record every stream as the server sent it, with nothing repaired on the client's side.
+
+The client library's watch hides what a reconnect repeats. Here each watch of each stream is a record of its
+own: asked from a revision, told these batches. Streams have one watch or several, on all keys or a few, from
+the past, the present, the edge of what is compacted or the future, with filters, in fragments; readers are
+slow now and then, and watches are cancelled. When a stream breaks, or on purpose, the next one starts where
+the last left off, or further back, on another member. Some are the library's own watch, recorded as one over
+all its reconnects.
+
+One client is a *scribe*: it watches everything from the first revision on and never leaves of its own accord,
+so that mostly no revision is without evidence. When all is healed every follower has to hear of the newest
+revision: what stays silent is reported (``Watch.owed``).
+"""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Literal
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc import Compacted, Event, WatchCancelled
+from tercet.net.client.rpc.values import event_of
+
+from ..history.format import Watch, WatchBatch, WatchEvent
+from .clients.operations import kv_of
+from .recorder import Recorder, WatchRecord
+
+if TYPE_CHECKING:
+    from tercet.net.client.rpc import Client
+    from tercet.net.client.rpc.channel import Call
+    from tercet.sim.run import Setting
+
+__all__ = ["Follower"]
+
+_PATH: Final = "/etcdserverpb.Watch/Watch"
+_LIBRARY: Final = 0.2  # so many watches are the client library's, over its reconnects
+_PATIENCE: Final = (2, 12)  # seconds that a stream is listened to
+_FOR_EVER: Final = 1000
+_SILENCE_SECONDS: Final = 3.0
+_LAST_SECONDS: Final = 8.0  # for the newest revision to arrive when nothing is broken any more
+_CANCEL_MS: Final = 2000
+
+
+class Follower:
+    """Watches a range, stream after stream.
+
+    Args:
+        scribe: see above.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        recorder: Recorder,
+        setting: Setting,
+        span: tuple[str, str],
+        *,
+        scribe: bool = False,
+    ) -> None:
+        self.client, self.recorder, self.setting = client, recorder, setting
+        self.draw: random.Random = setting.world.rng.stream("watch")
+        self.key, self.range_end = span
+        self.scribe = scribe
+        self.limited = False  # the server may know no other watches than those of client libraries
+        self.next = 1 if scribe else 0  # 0: nothing heard yet
+        self.last: WatchRecord | None = None  # of the newest stream's first watch
+        self._due = 0  # the revision to hear of before the end; 0: there is no end yet
+        self._heard = trio.Event()
+        self._leave = trio.CancelScope()  # of the present stream
+
+    async def follow(self) -> None:
+        """Watch until cancelled."""
+        draw = self.draw
+        while True:
+            patience = _FOR_EVER if self.scribe or self._due else draw.randrange(*_PATIENCE)
+            try:
+                with self.setting.world.clock.timeout(patience) as self._leave:
+                    if self.limited or (draw.random() < _LIBRARY and not (self.scribe or self._due)):
+                        await self._library_watch()
+                    else:
+                        await self._stream()
+            except TercetError as error:
+                await self._sign_in(str(error))
+            self.client.rotate()
+            await self.setting.world.clock.sleep(draw.randrange(1, 300) / 1000)
+
+    async def finish(self, revision: int) -> None:
+        """Begin once more, on a connection that nothing has broken, and wait until that revision was heard
+        of; when it is not, the newest watch is reported as silent."""
+        self._due = revision
+        self._go_on()  # a watch that resumes after the newest revision receives nothing, not even progress
+        self._leave.cancel()
+        with self.setting.world.clock.timeout(_LAST_SECONDS * self.setting.patience) as scope:
+            await self._heard.wait()
+        if scope.cancelled_caught and self.last is not None:
+            self.last.owes(revision)
+
+    def _go_on(self) -> None:
+        if self._due and self.next > self._due:
+            self._heard.set()
+
+    async def _sign_in(self, reason: str) -> None:
+        """Get a token, or do without, when it was for want of a good one that a watch was refused."""
+        if any(text in reason for text in ("user name", "permission denied", "token")):
+            with suppress(TercetError):
+                await self.client.renew_token()
+
+    # -- as the server sends it -------------------------------------------------------------------
+
+    async def _stream(self) -> None:
+        """One stream until it ends."""
+        connection = await self.client.connection()
+        call = connection.start(_PATH, self.client.metadata)
+        try:
+            asked = self.recorder.time(self.setting.now())
+            wanted = {1: self._request(1)}
+            if not self.scribe:
+                for number in range(2, self.draw.choice((2, 2, 3, 5))):
+                    wanted[number] = self._request(number)
+            for request in wanted.values():
+                call.send(rpc.WatchRequest(create_request=request).SerializeToString())
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._ask_for_progress, call)
+                if len(wanted) > 2:
+                    nursery.start_soon(self._cancel, call, 2)
+                try:
+                    await self._listen(call, wanted, asked)
+                except TercetError as error:
+                    await self._sign_in(str(error))
+                nursery.cancel_scope.cancel()
+        finally:
+            call.cancel()
+
+    def _request(self, number: int) -> rpc.WatchCreateRequest:
+        """The stream's first watch goes on where the last one ended; the others are of any kind."""
+        draw = self.draw
+        key, end = (self.key, self.range_end) if number == 1 else self._span()
+        filters = [draw.choice((rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE))]
+        return rpc.WatchCreateRequest(
+            key=key.encode(),
+            range_end=end.encode(),
+            start_revision=self._first() if number == 1 else self._start(),
+            prev_kv=draw.random() < 0.5,
+            progress_notify=True,
+            watch_id=number,
+            fragment=draw.random() < 0.3,
+            filters=filters if number > 1 and draw.random() < 0.4 else [],
+        )
+
+    def _span(self) -> tuple[str, str]:
+        first = f"{self.key}{self.draw.randrange(4)}"
+        return self.draw.choice(
+            ((first, ""), (first, self.range_end), (self.key, self.range_end), (first, "\0"))
+        )
+
+    def _first(self) -> int:
+        if self.scribe or self._due or not self.next or self.draw.random() < 0.7:
+            return self.next
+        return max(self.next - self.draw.randrange(200), 2)
+
+    def _start(self) -> int:
+        """Draw a start revision: now, the past, the compaction boundary, or the future.
+
+        The final stream has no future watch, which would suppress requested progress for the whole stream.
+        """
+        draw, newest = self.draw, self.recorder.newest
+        gone = self.recorder.oldest
+        past = max(newest - draw.randrange(100), 1)
+        start = draw.choice((0, 0, past, gone + draw.randrange(2), newest + 5))
+        return min(start, self._due) if self._due else start
+
+    async def _ask_for_progress(self, call: Call) -> None:
+        pause = 0 if self.draw.random() < 0.3 else self.draw.randrange(50, 2000)
+        while True:
+            await self.setting.world.clock.sleep(min(pause, 300 if self._due else pause) / 1000)
+            pause = self.draw.randrange(50, 1000)
+            with suppress(TercetError):  # the stream has ended, as its listener will learn
+                call.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
+
+    async def _cancel(self, call: Call, number: int) -> None:
+        await self.setting.world.clock.sleep(self.draw.randrange(_CANCEL_MS) / 1000)
+        with suppress(TercetError):
+            cancel = rpc.WatchCancelRequest(watch_id=number)
+            call.send(rpc.WatchRequest(cancel_request=cancel).SerializeToString())
+
+    async def _listen(self, call: Call, wanted: dict[int, rpc.WatchCreateRequest], asked: int) -> None:
+        """Record what comes until the stream ends, or its first watch."""
+        records: dict[int, WatchRecord] = {}
+        fragments: dict[int, list[Event]] = {}
+        slow = not self.scribe and self.draw.random() < 0.15
+        while (data := await self._next_message(call, begun=bool(records))) is not None:
+            message = rpc.WatchResponse.FromString(data)
+            number = message.watch_id
+            if message.created:
+                if message.canceled:  # refused, under no number
+                    await self._sign_in(message.cancel_reason)
+                    return
+                self._created(message, wanted[number], asked, records)
+            elif message.canceled:
+                if message.compact_revision and number in records:
+                    records[number].compacted(message.compact_revision)
+                    if number == 1:
+                        self.next = max(self.next, message.compact_revision)
+                elif number == 1:
+                    await self._sign_in(message.cancel_reason)
+                records.pop(number, None)
+                wanted.pop(number, None)
+                if number == 1:
+                    return
+            elif number in records:
+                parts = fragments.setdefault(number, [])
+                parts += map(event_of, message.events)
+                if not message.fragment:
+                    self._note(records[number], message.header.revision, parts, own=number == 1)
+                    del fragments[number]
+            elif number < 0:  # progress of all the stream's watches
+                for other, record in records.items() if len(records) == len(wanted) else ():
+                    self._note(record, message.header.revision, [], own=other == 1)
+            if slow and not self._due:
+                await self.setting.world.clock.sleep(self.draw.randrange(100) / 1000)
+
+    async def _next_message(self, call: Call, *, begun: bool) -> bytes | None:
+        """None: the stream has ended. The scribe leaves a member that does not even tell progress; in the end
+        everybody leaves one that begins no watch: it was removed, perhaps, and cannot start any more."""
+        if not self.scribe and (begun or not self._due):
+            return await call.receive()
+        data: bytes | None = None
+        with self.setting.world.clock.timeout(_SILENCE_SECONDS):
+            data = await call.receive()
+        return data
+
+    def _created(
+        self,
+        message: rpc.WatchResponse,
+        request: rpc.WatchCreateRequest,
+        asked: int,
+        records: dict[int, WatchRecord],
+    ) -> None:
+        number, newest = message.watch_id, message.header.revision
+        record = self.recorder.watch(_described(self.setting.number, request, asked, newest))
+        records[number] = record
+        if number == 1:
+            self.last = record
+            self.next = self.next or request.start_revision or newest + 1
+
+    def _note(self, record: WatchRecord, revision: int, told: list[Event], *, own: bool) -> None:
+        events = tuple(map(_event, told))
+        record.add(WatchBatch(self.recorder.time(self.setting.now()), revision, events))
+        if own:
+            heard = events[-1].kv.mod_revision if events else revision
+            self.next = max(self.next, heard + 1)
+            self._go_on()
+
+    # -- as the client library tells it -----------------------------------------------------------
+
+    async def _library_watch(self) -> None:
+        """One watch of the client library, over all its reconnects: nothing may be missing or told twice."""
+        start = self.next if self.scribe or self._due or self.draw.random() < 0.5 else 0
+        asked = self.recorder.time(self.setting.now())
+        watch = self.client.watch(
+            self.key.encode(), range_end=self.range_end.encode(), start_revision=start,
+            progress_notify=True,
+        )  # fmt: skip
+        record: WatchRecord | None = None
+        try:
+            async with watch:
+                request = rpc.WatchCreateRequest(
+                    key=self.key.encode(), range_end=self.range_end.encode(),
+                    start_revision=watch.next_revision,
+                )  # fmt: skip
+                record = self.last = self.recorder.watch(_described(self.setting.number, request, asked, 0))
+                async for batch in watch:
+                    told = tuple(_event(event) for event in batch.events)
+                    record.add(WatchBatch(self.recorder.time(self.setting.now()), batch.revision, told))
+                    self.next = max(self.next, watch.next_revision)
+                    self._go_on()
+        except Compacted as error:
+            self.next = max(self.next, error.compact_revision)
+            if record is not None:
+                record.compacted(error.compact_revision)
+        except WatchCancelled as error:
+            await self._sign_in(str(error))
+
+
+def _described(process: int, request: rpc.WatchCreateRequest, asked: int, created: int) -> Watch:
+    names: dict[int, Literal["put", "delete"]] = {
+        rpc.WatchCreateRequest.NOPUT: "put", rpc.WatchCreateRequest.NODELETE: "delete",
+    }  # fmt: skip
+    return Watch(
+        process,
+        request.key.decode(),
+        asked,
+        range_end=request.range_end.decode(),
+        start_revision=request.start_revision,
+        created_revision=created,
+        prev_kv=request.prev_kv,
+        filters=tuple(names[number] for number in request.filters),
+    )
+
+
+def _event(event: Event) -> WatchEvent:
+    prev = None if event.prev is None else kv_of(event.prev)
+    return WatchEvent("delete" if event.kind == "delete" else "put", kv_of(event.kv), prev)

@@ -1,0 +1,104 @@
+"""Activate the newest apply version (``core.apply_version``) that every member supports.
+
+Each member announces the versions of its running build in response to a peer call. The leader polls all
+members, learners included, while it could apply a newer version than the active one. Announcements are not
+stored, because a member that is down may come back with an older build: an unreachable member blocks the
+activation until it responds or is removed.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from tercet.core import apply_version
+from tercet.core.apply_version import describe, encode_activation
+from tercet.core.command import Command
+from tercet.core.rpc_errors import RpcError
+
+from ..world import World
+from .version_monitor import ClusterMember, call_other_members
+
+__all__ = ["ApplyVersionMonitor"]
+
+_METHOD: Final = "apply_versions"
+#: Seconds between two checks of this member's own state.
+CHECK_SECONDS: Final = 0.1
+#: Additional seconds that a leader waits after a poll that activated nothing.
+RETRY_SECONDS: Final = 0.5
+
+
+class ApplyVersionMonitor:
+    """Announces this member's apply versions, logs the active one, and raises it while this member leads.
+
+    Args:
+        limit: the newest version to announce (``--max-apply-version``); 0: the newest that is supported.
+    """
+
+    def __init__(self, world: World, member: ClusterMember, limit: int = 0) -> None:
+        self._world = world
+        self._member = member
+        supported = apply_version.SUPPORTED
+        self._announced = range(supported.start, min(supported.stop, limit + 1) if limit else supported.stop)
+        self._blockers: list[str] = []  # as last logged
+        member.calls[_METHOD] = self._announce
+
+    async def run(self) -> None:
+        """Run until the newest version that this build supports is active."""
+        member, supported = self._member, apply_version.SUPPORTED
+        logged = 0
+        while True:
+            active = member.machine.apply_version.active
+            if active != logged:
+                logged = active
+                self._world.probe.log(
+                    "info", "apply version is active", apply_version=active, supported=describe(supported)
+                )
+            if active == supported[-1]:
+                return
+            if member.is_leader and active < self._announced[-1] and not await self._activate(active):
+                await self._world.clock.sleep(RETRY_SECONDS)
+            await self._world.clock.sleep(CHECK_SECONDS)
+
+    async def _announce(self, payload: bytes) -> bytes:
+        return msgspec.msgpack.encode((self._announced[0], self._announced[-1]))
+
+    async def _activate(self, active: int) -> bool:
+        """Poll the members and propose the newest common version; return whether that entry was applied."""
+        responses = await call_other_members(self._member, _METHOD)
+        announced = {member_id: _decode(response) for member_id, response in responses.items()}
+        announced[self._member.member_id] = self._announced
+        common = [one for one in self._announced if all(one in versions for versions in announced.values())]
+        if not common or common[-1] <= active:
+            self._log_blockers(announced, active)
+            return False
+        try:
+            payload = encode_activation(common[-1], tuple(sorted(announced)))
+            await self._member.propose_and_wait(Command.APPLY_VERSION, payload)
+        except RpcError as error:
+            self._world.probe.log("warn", "failed to raise the apply version", error=error.message)
+            return False
+        return True
+
+    def _log_blockers(self, announced: dict[int, range], active: int) -> None:
+        blockers = [
+            f"{member_id:x}: {describe(versions) if versions else 'no response'}"
+            for member_id, versions in sorted(announced.items())
+            if active + 1 not in versions
+        ]
+        if blockers != self._blockers:
+            self._blockers = blockers
+            self._world.probe.log(
+                "info", "waiting for members to support the next apply version", apply_version=active,
+                members=blockers,
+            )  # fmt: skip
+
+
+def _decode(response: bytes | None) -> range:
+    """Return the announced versions; empty if the member did not respond or the response is malformed."""
+    try:
+        oldest, newest = msgspec.msgpack.decode(response or b"", type=tuple[int, int])
+    except msgspec.MsgspecError:
+        return range(0)
+    return range(oldest, newest + 1)

@@ -1,0 +1,1 @@
+"""Command-line programs: the server flags, ``tercetctl``, ``tercetutl`` and ``tercet cluster``."""

@@ -1,0 +1,125 @@
+"""Who the playground's members are and where they listen.
+
+A first start lays them out. From then on their own data says who takes part: members may have been replaced,
+removed or added meanwhile, and a cluster that waits for one that is gone would wait for ever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tercet.core.backend_schema import load_members
+from tercet.core.errors import Corruption
+from tercet.core.members import Members, MemberView
+from tercet.net.address import read_url
+from tercet.net.real.world import RealDisk
+from tercet.net.world import Disk
+
+__all__ = ["HOST", "Plan", "browser_flags", "command_line", "lay_out", "plan_of", "read_members"]
+
+HOST: Final = "127.0.0.1"
+TOKEN: Final = "tercet-cluster"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """One member: its name, folder and addresses."""
+
+    name: str
+    data_dir: Path
+    client_url: str
+    peer_url: str
+
+    @property
+    def ports(self) -> tuple[int, int]:
+        """For clients and for the other members."""
+        return read_url(self.client_url).port, read_url(self.peer_url).port
+
+    @property
+    def has_data(self) -> bool:
+        """Whether it has started before, and its disk still knows."""
+        return any((self.data_dir / "member" / "wal").glob("*.wal"))
+
+
+def lay_out(
+    data_dir: Path, *, size: int = 3, first_client_port: int = 2379, step: int = 10_000
+) -> list[Plan]:
+    """Lay out a new cluster.
+
+    Args:
+        data_dir: holds one folder per member.
+        size: number of members.
+        first_client_port: of the first member; 2379 gives the customary ports 2379, 22379 and 32379 for three
+            members. Peers listen one port higher.
+        step: between two members' ports, from the second on.
+    """
+    ports = [first_client_port] + [first_client_port + step * (number + 1) for number in range(1, size)]
+    return [
+        Plan(name, data_dir / name, f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}")
+        for name, port in ((f"n{number}", port) for number, port in enumerate(ports, 1))
+    ]
+
+
+def command_line(plan: Plan, members: Mapping[str, str], state: str = "new") -> list[str]:
+    """The flags of a member. ``members``: peer URLs by name, its own among them, as the cluster begins."""
+    return [
+        "--name", plan.name, "--data-dir", str(plan.data_dir),
+        "--listen-client-urls", plan.client_url, "--advertise-client-urls", plan.client_url,
+        "--listen-peer-urls", plan.peer_url, "--initial-advertise-peer-urls", plan.peer_url,
+        "--initial-cluster", ",".join(f"{name}={url}" for name, url in members.items()),
+        "--initial-cluster-token", TOKEN, "--initial-cluster-state", state,
+        "--enable-ui", "--enable-v2",
+    ]  # fmt: skip
+
+
+def browser_flags(plans: Iterable[Plan], origins: Collection[str], hosts: Iterable[str]) -> list[str]:
+    """Return member flags that reject web pages, except the members' own and those of ``origins``.
+
+    ``hosts`` are accepted in a Host header in addition to the loopback names. "*" allows all in both.
+    """
+    own = [f"http://{host}:{plan.ports[0]}" for plan in plans for host in (HOST, "localhost")]
+    return [
+        *([] if "*" in origins else ["--reject-cross-origin"]), "--cors", ",".join([*own, *origins]),
+        "--host-whitelist", ",".join([HOST, "localhost", "::1", *hosts]),
+    ]  # fmt: skip
+
+
+def plan_of(data_dir: Path, member: MemberView) -> Plan:
+    """Where a member is that the cluster knows by name."""
+    peer_url = member.peer_urls[0]
+    peer = read_url(peer_url)
+    client_url = member.client_urls[0] if member.client_urls else f"http://{peer.host}:{peer.port - 1}"
+    return Plan(member.name, data_dir / member.name, client_url, peer_url)
+
+
+def read_members(data_dir: Path) -> Members | None:
+    """The members by the newest state that any folder holds; None: no cluster has been here.
+
+    What cannot be read is left out: its member will say what is wrong when it starts. Raises
+    ``BlockingIOError``: a member runs.
+    """
+    disk = RealDisk()
+    found: list[tuple[int, Members]] = []
+    for path in sorted(data_dir.glob("*/member/backend")):
+        lock = disk.lock(str(path.parent / "wal" / "lock"))
+        try:
+            found.append(_read_state(disk, path))
+        except (OSError, Corruption):
+            continue
+        finally:
+            lock.release()
+    best = max(found, key=lambda state: state[0], default=None)
+    return best[1] if best is not None and len(best[1]) else None
+
+
+def _read_state(disk: Disk, path: Path) -> tuple[int, Members]:
+    """The last entry that a backend holds, and the members there."""
+    backend = disk.open_backend(str(path))
+    try:
+        meta, members = load_members(backend)
+        return (0 if meta is None else meta.index), members
+    finally:
+        backend.close()

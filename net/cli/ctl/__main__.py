@@ -1,0 +1,10 @@
+"""``python -m tercet.net.cli.ctl`` is ``tercetctl``."""
+
+from __future__ import annotations
+
+from .main import etcdctl
+
+__all__ = ["etcdctl"]
+
+if __name__ == "__main__":
+    etcdctl()

@@ -1,0 +1,1 @@
+"""Implementations of the ``tercetctl`` and ``tercetutl`` commands, one module per command group."""

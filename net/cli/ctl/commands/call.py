@@ -1,0 +1,64 @@
+"""``call``: to the state machines that users have written. There is no such command in etcdctl."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from tercet.core.wire.proto import machines_pb2 as rpc
+
+from ..blocking_client import ask_once
+from ..context import Context
+from ..output import write
+
+__all__ = ["call"]
+
+
+def call(context: Context) -> None:
+    """``call MACHINE.METHOD [ARGUMENT ...]``; without arguments, what can be called."""
+    settings = context.settings()
+    if not context.arguments:
+        path = "/tercetpb.Machines/List"
+        write(_listing(ask_once(settings, path, rpc.ListMachinesRequest(), rpc.ListMachinesResponse)))
+        return
+    name, dot, method = context.arguments[0].partition(".")
+    context.need(bool(dot and name and method), "call needs MACHINE.METHOD; without arguments it lists them")
+    arguments = json.dumps([_argument(word) for word in context.arguments[1:]])
+    request = rpc.CallRequest(machine=name, method=method, arguments=arguments)
+    found = ask_once(settings, "/tercetpb.Machines/Call", request, rpc.CallResponse).result
+    if context.text("write-out") == "simple":
+        result = json.loads(found)
+        found = "OK" if result is None else result if isinstance(result, str) else found
+    write(f"{found}\n")
+
+
+def _argument(word: str) -> Any:
+    """JSON where it is some, else text."""
+    try:
+        return json.loads(word)
+    except ValueError:
+        return word
+
+
+def _listing(found: rpc.ListMachinesResponse) -> str:
+    if not found.machines:
+        return "no machines: members have some that are started with --machine FILE.py:CLASS\n"
+    lines = []
+    for machine in found.machines:
+        state = f"version {machine.in_force} in force" if machine.in_force else "not in force yet"
+        if machine.in_force < machine.version:
+            missing = ", ".join(f"{member:x}" for member in machine.lacking)
+            why = machine.problem or f"not yet on {missing or 'every member'}"
+            state += f"; version {machine.version}: {why}"
+        lines.append(f"{machine.name}  {_first_line(machine.description)}  ({state})")
+        shown = [f"  {machine.name}.{one.name}{one.signature}" for one in machine.methods]
+        width = max(map(len, shown), default=0)
+        lines += [
+            f"{text:{width}}  {_first_line(one.description)}".rstrip()
+            for text, one in zip(shown, machine.methods, strict=True)
+        ]
+    return "\n".join(lines) + "\n"
+
+
+def _first_line(text: str) -> str:
+    return text.partition("\n")[0]

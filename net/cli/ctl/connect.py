@@ -1,0 +1,63 @@
+"""From settings to a client: the ports of this machine, and ``Client`` with the settings' credentials."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.net.client.rpc.client import Client, open_client
+from tercet.net.client.rpc.connection import Patience
+from tercet.net.real.client_world import quiet_world
+from tercet.net.real.world import RealNetwork
+from tercet.net.world import World
+
+from .calls import login_failed, readable
+from .errors import ERROR, Failure
+from .settings import Settings
+
+__all__ = ["connect", "lookup_services", "world"]
+
+
+def world() -> World:
+    """This machine's ports; nothing is logged or counted."""
+    return quiet_world("ctl")
+
+
+@asynccontextmanager
+async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIterator[Client]:
+    """A client that is logged in where there is a user, for commands that ``--command-timeout`` does not end.
+
+    ``endpoints``: those instead of the settings' own.
+
+    Raises:
+        Failure: The login was refused.
+    """
+    client = open_client(
+        world(),
+        readable(endpoints or settings.endpoints),
+        request_timeout=max(settings.command_timeout, settings.dial_timeout, 0.0),
+        tls=settings.tls,
+        login=settings.login,
+        patience=Patience(
+            max(settings.dial_timeout, 1e-3),
+            max(settings.keepalive_time, 1e-3),
+            max(settings.keepalive_timeout, 1e-3),
+        ),
+    )
+    async with client:
+        try:
+            await client.log_in()
+        except TercetError as error:
+            login_failed(error, world().clock.wall)
+        yield client
+
+
+def lookup_services(name: str) -> tuple[tuple[str, int], ...]:
+    """A name's SRV records. Raises ``OSError`` when there are none."""
+    try:
+        return trio.run(RealNetwork().lookup_services, name)
+    except ValueError as error:
+        raise Failure(ERROR, str(error)) from None

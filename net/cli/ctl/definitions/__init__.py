@@ -1,0 +1,1 @@
+"""Command names, usage lines and flags as data, matching etcdctl and etcdutl."""

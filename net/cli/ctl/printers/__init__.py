@@ -1,0 +1,1 @@
+"""Response printers, one for each value of ``--write-out``."""

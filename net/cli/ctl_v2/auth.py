@@ -1,0 +1,203 @@
+"""``user``, ``role`` and ``auth``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from ..ctl.errors import Failure
+from ..ctl.output import write
+from ..ctl.passwords import ask_password
+from .client import Answer, Client, ClusterError, Request, key_path
+from .context import Context, credentials
+from .errors import plain
+
+__all__ = [
+    "add_role", "add_user", "change_password", "disable", "enable", "get_role", "get_user", "grant_role",
+    "grant_user", "list_roles", "list_users", "remove_role", "remove_user", "revoke_role", "revoke_user",
+]  # fmt: skip
+
+_NO_RIGHTS = {"kv": {"read": None, "write": None}}
+
+
+class _Complaint(msgspec.Struct):
+    message: str
+
+
+def _client(context: Context) -> Client:
+    client = context.client()
+    context.tell_endpoints(client)  # twice, as etcdctl does
+    return client
+
+
+def _named(context: Context, what: str) -> tuple[Client, str]:
+    """The cluster and the only argument."""
+    if len(context.arguments) != 1:
+        raise plain(f"Please provide a {what}")
+    return _client(context), context.arguments[0]
+
+
+def _ask(client: Client, method: str, path: str, body: Any = None) -> Answer:
+    """Raises ``Failure`` with the server's reason."""
+    try:
+        answer = client.ask(Request(method, f"/v2/auth/{path}", json=body))
+    except ClusterError as problem:
+        raise plain(str(problem)) from None
+    if answer.status in (200, 201):
+        return answer
+    try:
+        raise plain(msgspec.json.decode(answer.body, type=_Complaint).message)
+    except msgspec.MsgspecError:
+        raise plain("invalid character 'p' after top-level value") from None
+
+
+def _path(kind: str, name: str) -> str:
+    return f"{kind}s/{key_path(name).removeprefix('/v2/keys/')}"
+
+
+def _list(context: Context, kind: str) -> None:
+    if context.arguments:
+        raise plain("No arguments accepted")
+    found = msgspec.json.decode(_ask(_client(context), "GET", f"{kind}s").body)
+    write("".join(f"{one[kind]}\n" for one in found[f"{kind}s"] or ()))
+
+
+def list_users(context: Context) -> None:
+    """``user list``."""
+    _list(context, "user")
+
+
+def list_roles(context: Context) -> None:
+    """``role list``."""
+    _list(context, "role")
+
+
+def add_user(context: Context) -> None:
+    """``user add``: with a password behind a colon, or one that is asked for."""
+    client, word = _named(context, "username")
+    name, password = credentials(word, "New password: ")
+    _ask(client, "PUT", _path("user", name), {"user": name, "password": password, "roles": None})
+    write(f"User {name} created\n")
+
+
+def get_user(context: Context) -> None:
+    """``user get``: the names of the user's roles."""
+    client, name = _named(context, "username")
+    found = msgspec.json.decode(_ask(client, "GET", _path("user", name)).body)
+    roles = (role if isinstance(role, str) else role["role"] for role in found.get("roles") or ())
+    write(f"User: {found['user']}\nRoles: {' '.join(roles)}\n")
+
+
+def change_password(context: Context) -> None:
+    """``user passwd``."""
+    client, name = _named(context, "username")
+    _ask(client, "PUT", _path("user", name), {"user": name, "password": ask_password("New password: ")})
+    write("Password updated\n")
+
+
+def _change_user(context: Context, verb: str) -> None:
+    roles = context.words("roles")
+    if not roles:
+        raise plain("No roles specified; please use `--roles`")
+    client, name = _named(context, "username")
+    _ask(client, "PUT", _path("user", name), {"user": name, "roles": None, verb: roles})
+    write(f"User {name} updated\n")
+
+
+def grant_user(context: Context) -> None:
+    """``user grant``."""
+    _change_user(context, "grant")
+
+
+def revoke_user(context: Context) -> None:
+    """``user revoke``."""
+    _change_user(context, "revoke")
+
+
+def _remove(context: Context, kind: str, what: str) -> None:
+    client, name = _named(context, what)
+    _ask(client, "DELETE", _path(kind, name))
+    write(f"{kind.capitalize()} {name} removed\n")
+
+
+def remove_user(context: Context) -> None:
+    """``user remove``."""
+    _remove(context, "user", "username")
+
+
+def remove_role(context: Context) -> None:
+    """``role remove``."""
+    _remove(context, "role", "role name")
+
+
+def _rights(client: Client, name: str) -> dict[str, Any]:
+    found = msgspec.json.decode(_ask(client, "GET", _path("role", name)).body)
+    rights: dict[str, Any] = found["permissions"]
+    return rights
+
+
+def add_role(context: Context) -> None:
+    """``role add``: one that there is not yet."""
+    client, name = _named(context, "role name")
+    try:
+        _rights(client, name)
+    except Failure:
+        _ask(client, "PUT", _path("role", name), {"role": name, "permissions": _NO_RIGHTS})
+        write(f"Role {name} created\n")
+    else:
+        raise plain(f"Role {name} already exists")
+
+
+def get_role(context: Context) -> None:
+    """``role get``: the paths that the role may read and write."""
+    client, name = _named(context, "role name")
+    rights = _rights(client, name)["kv"]
+    write(f"Role: {name}\n")
+    for title, kind in (("KV Read", "read"), ("KV Write", "write")):
+        write(f"{title}:\n" + "".join(f"\t{path}\n" for path in rights[kind] or ()))
+
+
+def _change_role(context: Context, verb: str) -> None:
+    path = context.text("path")
+    if not path:
+        raise plain("No path specified; please use `--path`")
+    canonical = "/" + path.lstrip("/")
+    if path != canonical:
+        raise plain(f"Not canonical path; please use `--path={canonical}`")
+    chosen = [name for name in ("read", "write", "readwrite") if context.yes(name)]
+    if len(chosen) != 1:
+        raise plain("Please specify exactly one of --read, --write or --readwrite")
+    client, name = _named(context, "role name")
+    _rights(client, name)
+    rights = {kind: [path] if kind in chosen[0] else None for kind in ("read", "write")}
+    body = {"role": name, "permissions": _NO_RIGHTS, verb: {"kv": rights}}
+    _ask(client, "PUT", _path("role", name), body)
+    write(f"Role {name} updated\n")
+
+
+def grant_role(context: Context) -> None:
+    """``role grant``."""
+    _change_role(context, "grant")
+
+
+def revoke_role(context: Context) -> None:
+    """``role revoke``."""
+    _change_role(context, "revoke")
+
+
+def enable(context: Context) -> None:
+    """``auth enable``."""
+    _switch(context, "PUT", "Enabled")
+
+
+def disable(context: Context) -> None:
+    """``auth disable``."""
+    _switch(context, "DELETE", "Disabled")
+
+
+def _switch(context: Context, method: str, done: str) -> None:
+    if context.arguments:
+        raise plain("No arguments accepted")
+    _ask(_client(context), method, "enable")
+    write(f"Authentication {done}\n")

@@ -1,0 +1,106 @@
+"""``backup``: a copy of an etcd's directory, from which ``--force-new-cluster`` starts.
+
+The log and the newest snapshot are copied while etcd runs. The copy belongs to another cluster, so that what
+starts from it and the old members never take each other for their own. Otherwise it is the same, so keys keep
+their indexes, where etcdctl leaves out entries and counts anew. The keys of API 3 are in the database, which
+etcd alone may read while it runs: ``--with-v3`` waits until it has ended; otherwise the copy gets an empty
+database that says how far the log has been applied.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import shutil
+from pathlib import Path
+from typing import Final
+
+from tercet.core.data_format import UnsupportedFormat
+from tercet.core.errors import Corruption
+from tercet.core.etcd.data_dir import log_of_another_cluster
+from tercet.core.etcd.snapshot import HASH_BYTES, Export
+from tercet.core.etcd.wal import read_log
+
+from ..ctl.data_dir import check_data_format
+from ..ctl.errors import Failure
+from ..ctl.files import reason
+from ..ctl.output import warn
+from .context import Context
+from .errors import BAD_ARGS, plain
+
+__all__ = ["backup"]
+
+CHUNK_BYTES: Final = 1 << 20
+
+
+def backup(context: Context) -> None:
+    """``backup``. Nothing is written over: the backup's folders must be new or empty."""
+    source = Path(context.text("data-dir"), "member")
+    target = Path(context.text("backup-dir"), "member")
+    log = Path(context.text("wal-dir") or source / "wal")
+    log_copy = Path(context.text("backup-wal-dir") or target / "wal")
+    is_ours = (source / "backend").exists()
+    try:
+        check_data_format(context.text("data-dir"), str(log))
+        snapshots = [] if is_ours else _files(source / "snap", "*.snap")[-1:]
+        segments = _files(log, "*.wal")
+        for folder in (target if is_ours else target / "snap", log_copy):
+            _make(folder)
+            if any(folder.iterdir()):
+                raise plain(f"{folder} is not empty")
+        if is_ours:
+            from .backup_native import back_up_member
+
+            back_up_member(log, source, target, log_copy, with_v3=context.yes("with-v3"))
+            return
+        for path in snapshots:
+            shutil.copyfile(path, target / "snap" / path.name)
+        files = ((path.name, path.read_bytes()) for path in segments)
+        for name, data in log_of_another_cluster(files, secrets.randbits(63)):
+            (log_copy / name).write_bytes(data)
+        if context.yes("with-v3"):
+            _copy_database(source / "snap" / "db", target / "snap" / "db")
+        else:
+            found = read_log((path.name, (log_copy / path.name).read_bytes()) for path in segments)
+            _write_database(target / "snap" / "db", found.hard_state.commit_index)
+    except OSError as problem:
+        warn("I", f"open {problem.filename}: {reason(problem)}")
+        raise Failure(BAD_ARGS, "") from None
+    except UnsupportedFormat as problem:
+        raise plain(str(problem)) from None
+    except Corruption as problem:
+        raise plain(f"{problem}; if etcd was just writing there, try again") from None
+
+
+def _make(folder: Path) -> None:
+    """A folder, and those above it that are missing, for nobody else."""
+    if not folder.exists():
+        _make(folder.parent)
+        folder.mkdir(0o700)
+
+
+def _files(folder: Path, pattern: str) -> list[Path]:
+    """Files by name; raises ``OSError`` without the folder."""
+    os.stat(folder)
+    return sorted(folder.glob(pattern))
+
+
+def _copy_database(source: Path, target: Path) -> None:
+    with open(source, "rb") as database:
+        try:
+            fcntl.flock(database, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            warn("I", f"waiting to acquire lock on {source}")
+            fcntl.flock(database, fcntl.LOCK_SH)
+        shutil.copyfile(source, target)
+
+
+def _write_database(path: Path, applied: int) -> None:
+    """An etcd database without keys."""
+    meta = [(b"consistent_index", applied.to_bytes(8, "big"))]
+    export = Export([(b"meta", lambda: meta)])
+    for _ in export.measure():
+        pass
+    data = b"".join(export.chunks(CHUNK_BYTES))
+    path.write_bytes(data[:-HASH_BYTES])

@@ -1,0 +1,104 @@
+"""``backup`` of a Tercet member's directory: one from which ``--force-new-cluster`` starts.
+
+The member may run. LMDB gives others the state of its last commit; what came after it is in the log, which
+is read up to where it ends at that moment, so nothing acknowledged is missing. As for etcd's directories the
+copy belongs to another cluster, and has keys of API 3 only ``--with-v3``.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import lmdb
+import trio
+from msgspec.structs import replace
+
+from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta, encode_meta
+from tercet.core.command import Command
+from tercet.core.errors import TercetError
+from tercet.core.mvcc.chunks import DATA_BUCKET, GONE_BUCKET, INDEX_BUCKET
+from tercet.core.raft.types import Entry, EntryKind, HardState
+from tercet.core.wal import Identity, recover
+from tercet.net.real.backend import RealBackend
+from tercet.net.real.thread_pool import DiskThreads
+from tercet.net.storage.data_format import mark_directory
+from tercet.net.storage.wal import Storage
+from tercet.net.world import Change
+
+from ..ctl.connect import world
+from .errors import plain
+
+__all__ = ["back_up_member"]
+
+_MAP_BYTES: Final = 1 << 40  # as the member's own
+_OF_API_3: Final = (
+    Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
+    Command.LEASE_REVOKE, Command.LEASE_CHECKPOINT,
+)  # fmt: skip
+
+
+def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, with_v3: bool) -> None:
+    """Copy a member; the folders exist and are empty.
+
+    Args:
+        log: its log.
+        source: its ``member`` folder.
+        target: where the other one is to be.
+        log_copy: where the new log goes.
+
+    Raises:
+        Failure: what is there cannot be read, or changes too quickly.
+    """
+    copy = target / "backend"
+    try:
+        with lmdb.open(str(source / "backend"), subdir=False, readonly=True, map_size=_MAP_BYTES) as database:
+            database.copy(str(copy))
+        found = recover(((path.name, path.read_bytes()) for path in sorted(log.glob("*.wal"))), None)
+        if found.tail is None:
+            raise plain(f"there is no log in {log}: name its folder with --wal-dir")
+        backend = RealBackend(str(copy), DiskThreads(1))
+        try:
+            meta = decode_meta(backend.get(META_BUCKET, META_KEY) or b"")
+            entries = tuple(entry for entry in found.entries if entry.index > meta.index)
+            if entries and entries[0].index > meta.index + 1:
+                raise plain("the member has let go of its log meanwhile: try again")
+            backend.commit_now(_changes(backend, meta, with_v3=with_v3))
+        finally:
+            backend.close()
+        if not with_v3:
+            entries = tuple(replace(one, data=b"") if _is_of_api_3(one) else one for one in entries)
+        identity = replace(found.tail.header.identity, cluster_id=secrets.randbits(63))
+        trio.run(_write_log, target, log_copy, identity, meta, found.hard_state, entries)
+    except (TercetError, lmdb.Error) as problem:
+        raise plain(f"{source} cannot be copied: {problem}") from None
+
+
+def _changes(backend: RealBackend, meta: Meta, *, with_v3: bool) -> Iterator[Change]:
+    """The log begins where the state ends."""
+    for bucket in () if with_v3 else (DATA_BUCKET, INDEX_BUCKET, GONE_BUCKET):
+        for key, _ in list(backend.scan(bucket)):
+            yield bucket, key, None
+    meta = replace(meta, base_index=meta.index, base_term=meta.term, installed=False)
+    yield META_BUCKET, META_KEY, encode_meta(meta)
+
+
+def _is_of_api_3(entry: Entry) -> bool:
+    return entry.kind == EntryKind.NORMAL and entry.data[:1] in {bytes([one]) for one in _OF_API_3}
+
+
+async def _write_log(
+    target: Path, folder: Path, identity: Identity, meta: Meta, hard_state: HardState,
+    entries: tuple[Entry, ...],
+) -> None:  # fmt: skip
+    storage, _ = await Storage.open(world(), str(target.parent), identity, folder=str(folder))
+    try:
+        mark_directory(world().disk, str(target.parent))
+        commit = max(hard_state.commit_index, meta.index)
+        await storage.restart_at(meta.index, meta.term, replace(hard_state, commit_index=commit))
+        if entries:
+            await storage.append(None, entries)
+    finally:
+        storage.close()

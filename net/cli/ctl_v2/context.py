@@ -1,0 +1,165 @@
+"""What a command of API 2 knows while it runs: its flags and arguments, and the cluster that it asks."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final, cast
+
+from ..ctl.context import discovered
+from ..ctl.definitions.command import Command
+from ..ctl.files import reason
+from ..ctl.output import complain
+from ..ctl.passwords import ask_password
+from ..goflags.pflag import Flag, Parsed, Value
+from .definitions import API_2
+from .errors import BAD_CONNECTION, REFUSED, error, plain
+
+if TYPE_CHECKING:
+    from tercet.net.tls.settings import ClientTls
+
+    from .client import Client
+
+__all__ = ["Context", "credentials"]
+
+ENDPOINTS: Final = "http://127.0.0.1:2379,http://127.0.0.1:4001"
+
+
+def credentials(word: str, prompt: str) -> tuple[str, str]:
+    """A name and a password from ``NAME:PASSWORD``; the password is asked for when there is none."""
+    name, colon, password = word.partition(":")
+    return name, password if colon else ask_password(prompt)
+
+
+class Context:
+    """One run of one command. ``api`` connects when it is first asked for."""
+
+    def __init__(
+        self, command: Command, general: Parsed, own: Parsed, environment: Mapping[str, str]
+    ) -> None:
+        self.arguments = own.arguments
+        self.dash = own.dash
+        self.environment = environment
+        self._general = _values(API_2.flags, general)
+        self._own = _values(command.flags, own)
+
+    def text(self, name: str) -> str:
+        return cast("str", self._own[name])
+
+    def yes(self, name: str) -> bool:
+        return cast("bool", self._own[name])
+
+    def number(self, name: str) -> int:
+        return cast("int", self._own[name])
+
+    def words(self, name: str) -> tuple[str, ...]:
+        return cast("tuple[str, ...]", self._own[name])
+
+    @property
+    def output(self) -> str:
+        """The output format, known or not."""
+        return cast("str", self._general["output"])
+
+    @property
+    def debug(self) -> bool:
+        return cast("bool", self._general["debug"])
+
+    def key(self) -> str:
+        """The first argument. Raises ``Failure`` when there is none."""
+        if not self.arguments:
+            raise error("key required")
+        return self.arguments[0]
+
+    def value(self) -> str:
+        """The second argument, or else standard input. Raises ``Failure`` when both are missing."""
+        if len(self.arguments) > 1:
+            return self.arguments[1]
+        found = sys.stdin.buffer.read().decode("utf-8", "surrogateescape") if sys.stdin else ""
+        if not found:
+            raise error("value required")
+        return found
+
+    def client(self, sync: bool = True) -> Client:
+        """The cluster: at the endpoints that its members publish, unless ``--no-sync`` or ``sync`` forbid it.
+
+        Raises:
+            Failure: An endpoint or a certificate cannot be used, or nobody answers.
+        """
+        from .client import Client, ClusterError, NoEndpoints, Unreachable
+
+        client = Client(
+            self._endpoints(),
+            self._tls(),
+            self._login(),
+            request_seconds=cast("float", self._general["timeout"]),
+            total_seconds=cast("float", self._general["total-timeout"]),
+            debug=self.debug,
+        )
+        if not sync:
+            return client
+        if not self._general["no-sync"]:
+            self._debug(f"start to sync cluster using endpoints({','.join(client.endpoints)})")
+            try:
+                client.sync()
+            except NoEndpoints as problem:
+                urls = ",".join(client.endpoints)
+                hint = f"Try '--no-sync' if you want to access non-published client endpoints({urls})."
+                raise error(f"{problem}\n{hint}", REFUSED) from None
+            except Unreachable as problem:
+                raise error(problem.report, BAD_CONNECTION) from None
+            except ClusterError:
+                pass  # the endpoints that were given will do, or else say why not
+            self._debug(f"got endpoints({','.join(client.endpoints)}) after sync")
+        self.tell_endpoints(client)
+        return client
+
+    def tell_endpoints(self, client: Client) -> None:
+        """With ``--debug``: who will be asked."""
+        self._debug(f"Cluster-Endpoints: {', '.join(client.endpoints)}")
+
+    def _debug(self, text: str) -> None:
+        if self.debug:
+            complain(f"{text}\n")
+
+    def _setting(self, flag: str) -> str:
+        """A global flag, or else its variable."""
+        variable = f"{API_2.prefix}_{flag.upper().replace('-', '_')}"
+        return cast("str", self._general[flag]) or self.environment.get(variable, "")
+
+    def _endpoints(self) -> list[str]:
+        insecure = self._general["insecure-discovery"] or self.environment.get("ETCDCTL_INSECURE_DISCOVERY")
+        domain = self._setting("discovery-srv")
+        found = list(discovered(domain, "", bool(insecure))) if domain else []
+        if not found:
+            given = (self._setting(name) for name in ("endpoints", "endpoint", "peers"))
+            found = next(filter(None, given), ENDPOINTS).split(",")
+        return found
+
+    def _tls(self) -> ClientTls | None:
+        authority, certificate, key = files = [
+            self._setting(f"{name}-file") for name in ("ca", "cert", "key")
+        ]
+        if not any(files):
+            return None
+        from tercet.net.tls.settings import ClientTls, TlsError
+
+        from ..ctl.tls import tls_context
+
+        if bool(certificate) != bool(key):
+            raise plain(f"KeyFile and CertFile must both be present[key: {key}, cert: {certificate}]")
+        tls = ClientTls(ca_file=authority, cert_file=certificate, key_file=key)
+        try:
+            tls_context(tls)
+        except OSError as problem:
+            raise plain(reason(problem)) from None
+        except TlsError as problem:
+            raise plain(str(problem)) from None
+        return tls
+
+    def _login(self) -> tuple[str, str] | None:
+        user = self._setting("username")
+        return credentials(user, "Password: ") if user else None
+
+
+def _values(flags: tuple[Flag, ...], parsed: Parsed) -> dict[str, Value]:
+    return {flag.name: flag.default for flag in flags} | parsed.given

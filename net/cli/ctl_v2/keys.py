@@ -1,0 +1,140 @@
+"""The commands that read and write keys and directories."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from ..ctl.output import write
+from .client import Answer, Client, ClusterError, Request, key_path
+from .context import Context
+from .errors import REFUSED, error, plain
+from .printer import Event, Node, event_of, show_event
+
+__all__ = [
+    "get", "ls", "mk", "mkdir", "rm", "rmdir", "set_value", "setdir", "update", "updatedir",
+]  # fmt: skip
+
+_NEW: Final = {"prevExist": "false"}
+_OLD: Final = {"prevExist": "true"}
+_DIRECTORY: Final = {"dir": "true"}
+
+
+def _ask(client: Client, request: Request) -> Event:
+    try:
+        answer: Answer = client.ask(request)
+    except ClusterError as problem:
+        raise error(problem.report, REFUSED) from None
+    return event_of(answer)
+
+
+def _form(context: Context, value: str | None = None) -> dict[str, str]:
+    """What a write says: its value, and its time to live when there is one."""
+    form = {} if value is None else {"value": value}
+    seconds = context.number("ttl")
+    return form | ({"ttl": str(seconds)} if seconds > 0 else {})
+
+
+def _put(context: Context, query: Mapping[str, str], method: str = "PUT") -> None:
+    client = context.client()
+    path, form = key_path(context.key()), _form(context, context.value())
+    event = _ask(client, Request(method, path, query, form, once=query is _NEW))
+    show_event(event, context.output)
+
+
+def set_value(context: Context) -> None:
+    """``set``: whatever there was, or only over a certain value or index."""
+    value, index = context.text("swap-with-value"), context.number("swap-with-index")
+    _put(context, _conditions(value, index))
+
+
+def _conditions(value: str, index: int) -> dict[str, str]:
+    return ({"prevValue": value} if value else {}) | ({"prevIndex": str(index)} if index else {})
+
+
+def mk(context: Context) -> None:
+    """``mk``: a new key, or one with the next name in a directory."""
+    if context.yes("in-order"):
+        _put(context, {}, "POST")
+    else:
+        _put(context, _NEW)
+
+
+def update(context: Context) -> None:
+    """``update``: a key that there is."""
+    _put(context, _OLD)
+
+
+def _put_directory(context: Context, query: Mapping[str, str]) -> None:
+    client = context.client()
+    path = key_path(context.key())
+    event = _ask(client, Request("PUT", path, {**_DIRECTORY, **query}, _form(context), once=query is _NEW))
+    if context.output != "simple":
+        show_event(event, context.output)
+
+
+def mkdir(context: Context) -> None:
+    """``mkdir``: a new directory."""
+    _put_directory(context, _NEW)
+
+
+def setdir(context: Context) -> None:
+    """``setdir``: a directory in the place of nothing or of a key."""
+    _put_directory(context, {})
+
+
+def updatedir(context: Context) -> None:
+    """``updatedir``: another time to live for a directory."""
+    _put_directory(context, _OLD)
+
+
+def _delete(context: Context, query: Mapping[str, str]) -> None:
+    client = context.client()
+    event = _ask(client, Request("DELETE", key_path(context.key()), query, once=True))
+    if not event.node.dir or context.output != "simple":
+        show_event(event, context.output)
+
+
+def rm(context: Context) -> None:
+    """``rm``: a key, an empty directory, or one with all in it."""
+    flags = {name: "true" for name in ("dir", "recursive") if context.yes(name)}
+    _delete(context, flags | _conditions(context.text("with-value"), context.number("with-index")))
+
+
+def rmdir(context: Context) -> None:
+    """``rmdir``: an empty directory."""
+    _delete(context, _DIRECTORY)
+
+
+def _read(client: Client, context: Context, key: str, recursive: bool = False) -> Event:
+    flags = {"quorum": context.yes("quorum"), "recursive": recursive, "sorted": context.yes("sort")}
+    query = {name: str(value).lower() for name, value in flags.items()}
+    return _ask(client, Request("GET", key_path(key), query))
+
+
+def get(context: Context) -> None:
+    """``get``: the value of a key."""
+    client = context.client()
+    event = _read(client, context, context.key())
+    if event.node.dir:
+        raise plain(f"{event.node.key}: is a directory")
+    show_event(event, context.output)
+
+
+def ls(context: Context) -> None:
+    """``ls``: names in a directory, or the key's own."""
+    client = context.client()
+    key = context.arguments[0] if context.arguments else "/"
+    event = _read(client, context, key, context.yes("recursive"))
+    if context.output != "simple":
+        show_event(event, context.output)
+        return
+    names: list[str] = [] if event.node.dir else [event.node.key]
+    _names(event.node, context.yes("p"), names)
+    write("".join(f"{name}\n" for name in names))
+
+
+def _names(directory: Node, mark: bool, names: list[str]) -> None:
+    for node in directory.nodes or ():
+        names.append(f"{node.key}/" if mark and node.dir else node.key)
+        _names(node, mark, names)

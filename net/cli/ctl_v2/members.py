@@ -1,0 +1,193 @@
+"""``member`` and ``cluster-health``."""
+
+from __future__ import annotations
+
+import http.client
+import time
+from typing import Final
+
+import msgspec
+
+from ..ctl.output import complain, write
+from ..goflags.go_format import quoted
+from .client import Answer, Client, ClusterError, Request, reason
+from .context import Context
+from .errors import REFUSED, UNHEALTHY, error, plain
+
+__all__ = ["add", "cluster_health", "list_members", "remove", "update"]
+
+#: How long ``cluster-health`` waits for one member.
+HEALTH_SECONDS: Final = 30.0
+#: How long ``cluster-health --forever`` rests.
+PAUSE_SECONDS: Final = 10.0
+GUIDE: Final = (
+    "https://github.com/etcd-io/etcd/blob/master/Documentation/runtime-configuration.md#remove-a-member"
+)
+
+
+class Member(msgspec.Struct):
+    """A member as ``/v2/members`` has it."""
+
+    id: str
+    name: str
+    peer_urls: list[str] = msgspec.field(name="peerURLs")
+    client_urls: list[str] = msgspec.field(name="clientURLs")
+
+
+class _Members(msgspec.Struct):
+    members: list[Member]
+
+
+class _Complaint(msgspec.Struct):
+    message: str
+
+
+class _Health(msgspec.Struct):
+    health: str | bool = False
+
+
+def _ask(client: Client, request: Request, *expected: int) -> Answer:
+    """Raises ``ClusterError``, or ``Failure`` with the server's reason."""
+    answer = client.ask(request)
+    if answer.status in expected:
+        return answer
+    try:
+        raise plain(msgspec.json.decode(answer.body, type=_Complaint).message)
+    except msgspec.MsgspecError:
+        raise ClusterError(f"unexpected status code {answer.status}") from None
+
+
+def _members(client: Client) -> list[Member]:
+    return msgspec.json.decode(_ask(client, Request("GET", "/v2/members"), 200).body, type=_Members).members
+
+
+def list_members(context: Context) -> None:
+    """``member list``."""
+    if context.arguments:
+        raise plain("No arguments accepted")
+    client = context.client()
+    try:
+        members = _members(client)
+        answer = _ask(client, Request("GET", "/v2/members/leader"), 200)
+    except ClusterError as problem:
+        raise plain(str(problem)) from None
+    leader = msgspec.json.decode(answer.body, type=Member).id
+    for member in members:
+        peers = ",".join(member.peer_urls)
+        if not member.name:
+            write(f"{member.id}[unstarted]: peerURLs={peers}\n")
+            continue
+        leads = str(member.id == leader).lower()
+        urls = ",".join(member.client_urls)
+        write(f"{member.id}: name={member.name} peerURLs={peers} clientURLs={urls} isLeader={leads}\n")
+
+
+def add(context: Context) -> None:
+    """``member add``: and say with which settings the new member starts."""
+    if len(context.arguments) != 2:
+        raise plain("Provide a name and a single member peerURL")
+    name, url = context.arguments
+    client = context.client()
+    try:
+        body = {"peerURLs": [url]}
+        made = msgspec.json.decode(
+            _ask(client, Request("POST", "/v2/members", json=body), 201).body, type=Member
+        )
+        write(f"Added member named {name} with ID {made.id} to cluster\n")
+        members = _members(client)
+    except ClusterError as problem:
+        raise plain(str(problem)) from None
+    pairs = [
+        f"{name if member.id == made.id else member.name}={peer}"
+        for member in members
+        for peer in member.peer_urls
+    ]
+    write(
+        f"\nETCD_NAME={quoted(name)}\nETCD_INITIAL_CLUSTER={quoted(','.join(pairs))}\n"
+        'ETCD_INITIAL_CLUSTER_STATE="existing"\n'
+    )
+
+
+def remove(context: Context) -> None:
+    """``member remove``: a member that there is, by its id."""
+    if len(context.arguments) != 1:
+        raise plain("Provide a single member ID")
+    (wanted,) = context.arguments
+    client = context.client()
+    try:
+        members = _members(client)
+    except ClusterError as problem:
+        raise plain(f"Error while verifying ID against known members: {problem}") from None
+    for member in members:
+        if member.name == wanted:
+            complain(
+                f"Found a member named {wanted}; if this is correct, please use its ID, eg:\n"
+                f"\tetcdctl member remove {member.id}\n"
+                f"For more details, read the documentation at {GUIDE}\n\n"
+            )
+    if wanted not in {member.id for member in members}:
+        raise plain(f"Couldn't find a member in the cluster with an ID of {wanted}.")
+    try:
+        _ask(client, Request("DELETE", f"/v2/members/{wanted}"), 204)
+    except ClusterError as problem:
+        raise plain(f"Received an error trying to remove member {wanted}: {problem}") from None
+    write(f"Removed member {wanted} from cluster\n")
+
+
+def update(context: Context) -> None:
+    """``member update``: other peer URLs."""
+    if len(context.arguments) != 2:
+        raise plain(
+            "Provide an ID and a list of comma separated peerURL"
+            " (0xabcd http://example.com,http://example1.com)"
+        )
+    wanted, urls = context.arguments
+    client = context.client()
+    try:
+        body = {"peerURLs": urls.split(",")}
+        _ask(client, Request("PUT", f"/v2/members/{wanted}", json=body), 204)
+    except ClusterError as problem:
+        raise plain(str(problem)) from None
+    write(f"Updated member with ID {wanted} in cluster\n")
+
+
+def cluster_health(context: Context) -> int:
+    """``cluster-health``: ask every member how it is; the exit status says whether all are well."""
+    client = context.client(sync=False)
+    try:
+        members = _members(client)
+    except ClusterError as problem:
+        write("cluster may be unhealthy: failed to list members\n")
+        raise error(problem.report, REFUSED) from None
+    while True:
+        healthy = [_is_healthy(client, member) for member in members]
+        if all(healthy):
+            write("cluster is healthy\n")
+        else:
+            write(f"cluster is {'degraded' if any(healthy) else 'unavailable'}\n")
+        if not context.yes("forever"):
+            return 0 if all(healthy) else UNHEALTHY
+        write(f"\nnext check after {PAUSE_SECONDS:.0f} second...\n\n")
+        time.sleep(PAUSE_SECONDS)
+
+
+def _is_healthy(client: Client, member: Member) -> bool:
+    """Ask a member at the first of its URLs that answers, and tell what it says."""
+    if not member.client_urls:
+        write(f"member {member.id} is unreachable: no available published client urls\n")
+        return False
+    for url in member.client_urls:
+        try:
+            answer = client.get(f"{url}/health", HEALTH_SECONDS)
+            healthy = msgspec.json.decode(answer.body, type=_Health).health in ("true", True)
+        except (OSError, http.client.HTTPException) as problem:
+            why = f'Get "{url}/health": {reason(problem, url)}'
+            write(f"failed to check the health of member {member.id} on {url}: {why}\n")
+        except msgspec.MsgspecError as problem:
+            write(f"failed to check the health of member {member.id} on {url}: {problem}\n")
+        else:
+            word = "healthy" if healthy else "unhealthy"
+            write(f"member {member.id} is {word}: got {word} result from {url}\n")
+            return healthy
+    write(f"member {member.id} is unreachable: [{' '.join(member.client_urls)}] are all unreachable\n")
+    return False

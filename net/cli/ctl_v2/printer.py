@@ -1,0 +1,93 @@
+"""Answers of ``/v2/keys`` as values, and how commands print them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from tercet.core.v2.responses import go_json
+
+from ..ctl.output import complain, write
+from .client import Answer
+from .errors import REFUSED, error
+
+__all__ = ["Event", "Node", "event_of", "show_event"]
+
+
+class Node(msgspec.Struct, omit_defaults=True):
+    """A key or directory, in the order in which etcdctl prints it."""
+
+    key: str = ""
+    dir: bool = False
+    value: str = ""
+    nodes: list[Node] | None = None
+    created_index: int = msgspec.field(default=0, name="createdIndex")
+    modified_index: int = msgspec.field(default=0, name="modifiedIndex")
+    expiration: str | None = None
+    ttl: int = 0
+
+    def shown(self) -> dict[str, Any]:
+        """As JSON has it: what says nothing is left out only where etcdctl does."""
+        return {
+            "key": self.key,
+            **({"dir": True} if self.dir else {}),
+            "value": self.value,
+            "nodes": None if self.nodes is None else [node.shown() for node in self.nodes],
+            "createdIndex": self.created_index,
+            "modifiedIndex": self.modified_index,
+            **({"expiration": self.expiration} if self.expiration else {}),
+            **({"ttl": self.ttl} if self.ttl else {}),
+        }
+
+
+class Event(msgspec.Struct):
+    """What was done or read. ``index`` is the cluster's when it answered."""
+
+    action: str
+    node: Node
+    previous: Node | None = msgspec.field(default=None, name="prevNode")
+    index: int = 0
+
+
+class _Refusal(msgspec.Struct):
+    code: int = msgspec.field(name="errorCode")
+    message: str
+    cause: str = ""
+    index: int = 0
+
+
+def event_of(answer: Answer) -> Event:
+    """Read an answer. Raises ``Failure`` with the reason when it is a refusal, or none of etcd's."""
+    try:
+        if answer.status in (200, 201):
+            event = msgspec.json.decode(answer.body, type=Event)
+            event.index = answer.at
+            return event
+        refusal = msgspec.json.decode(answer.body, type=_Refusal)
+    except msgspec.MsgspecError:
+        text = "client: response is invalid json. The endpoint is probably not valid etcd cluster endpoint"
+        raise error(text, REFUSED) from None
+    raise error(f"{refusal.code}: {refusal.message} ({refusal.cause}) [{refusal.index}]", REFUSED)
+
+
+def show_event(event: Event, output: str) -> None:
+    """Print an event in the format that ``--output`` names."""
+    deleted = event.action == "delete"
+    if output == "simple":
+        previous = event.previous.value if event.previous else ""
+        write(f"PrevNode.Value: {previous}\n" if deleted else f"{event.node.value}\n")
+    elif output == "extended":
+        node = event.node
+        lines = [f"Key: {node.key}", f"Created-Index: {node.created_index}"]
+        lines.append(f"Modified-Index: {node.modified_index}")
+        if event.previous:
+            lines.append(f"PrevNode.Value: {event.previous.value}")
+        lines += [f"TTL: {node.ttl}", f"Index: {event.index}"]
+        write("\n".join(lines if deleted else [*lines, "", node.value]) + "\n")
+    elif output == "json":
+        previous_shown = event.previous.shown() if event.previous else None
+        shown = {"action": event.action, "node": event.node.shown(), "prevNode": previous_shown}
+        write(go_json(shown).decode() + "\n")
+    else:
+        complain(f"Unsupported output format: {output}\n")

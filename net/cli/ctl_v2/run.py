@@ -1,0 +1,97 @@
+"""Running a command line of API 2: find the command, read its flags, run it."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+
+from ..ctl.definitions.command import Command
+from ..ctl.errors import Failure
+from ..ctl.output import complain, write
+from ..goflags.pflag import FlagError, Parsed
+from ..goflags.stdflag import by_name, parse_words
+from .context import Context
+from .definitions import API_2
+from .errors import BAD_ARGS, UNKNOWN_COMMAND
+from .usage import VERSION, help_text, version_text
+
+__all__ = ["run_api_2"]
+
+
+def run_api_2(words: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Run a command line; its exit status."""
+    path: tuple[Command, ...] = (API_2.root,)
+    try:
+        parsed = parse_words({**by_name(API_2.flags), **by_name((VERSION,))}, words, mixed=False)
+    except FlagError as problem:
+        return _wrong_usage(path, f"Incorrect Usage. {problem}", str(problem))
+    if parsed.given.pop("version", False):
+        write(version_text(API_2))
+        return 0
+    if parsed.help:
+        write(help_text(API_2, path))
+        return 0
+    return _run_command(path, parsed, parsed.arguments, environment)
+
+
+def _run_command(
+    path: tuple[Command, ...], parsed: Parsed, words: Sequence[str], environment: Mapping[str, str]
+) -> int:
+    while path[-1].children and words:
+        word, *words = words
+        if word in ("help", "h"):
+            return _help(path, words)
+        if word in ("-h", "--help", "-help"):
+            break
+        found = _child(path[-1], word)
+        if found is None:
+            return _unknown(word)
+        path = (*path, found)
+    command = path[-1]
+    if not command.run:
+        write(help_text(API_2, path))
+        return 0
+    try:
+        own = parse_words(by_name(command.flags), words)
+    except FlagError as problem:
+        return _wrong_usage(path, f"Incorrect Usage: {problem}", str(problem))
+    if own.help:
+        write(help_text(API_2, path))
+        return 0
+    module, _, function = command.run.partition(":")
+    act = getattr(import_module(f"tercet.net.cli.ctl_v2.{module}"), function)
+    gc.freeze()
+    gc.enable()
+    try:
+        status = act(Context(command, parsed, own, environment))
+    except Failure as failure:
+        if failure.text:
+            complain(f"{failure.text}\n")
+        return failure.status
+    return int(status or 0)
+
+
+def _child(command: Command, word: str) -> Command | None:
+    return next((one for one in command.children if word in (one.name, *one.aliases)), None)
+
+
+def _help(path: tuple[Command, ...], words: Sequence[str]) -> int:
+    if words:
+        found = _child(path[-1], words[0])
+        if found is None:
+            return _unknown(words[0])
+        path = (*path, found)
+    write(help_text(API_2, path))
+    return 0
+
+
+def _unknown(word: str) -> int:
+    complain(f"No help topic for '{word}'\n")
+    return UNKNOWN_COMMAND
+
+
+def _wrong_usage(path: tuple[Command, ...], text: str, problem: str) -> int:
+    write(f"{text}\n\n{help_text(API_2, path)}")
+    complain(f"{problem}\n")
+    return BAD_ARGS

@@ -1,0 +1,81 @@
+"""Help texts as the command line of API 2 has them: sections, and names padded to one width."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from ..ctl.definitions.command import Command, Program
+from ..goflags.pflag import Flag, bool_flag
+
+__all__ = ["VERSION", "help_text", "version_text"]
+
+_HELP = bool_flag("help", "show help", short="h")
+VERSION = bool_flag("version", "print the version", short="v")
+
+
+def version_text(program: Program) -> str:
+    """What ``--version`` prints."""
+    return f"{program.root.name} version: {program.version}\nAPI version: {program.api_version}\n"
+
+
+def help_text(program: Program, path: Sequence[Command]) -> str:
+    """The help of the last command in ``path``, which begins with the root."""
+    name = " ".join(command.name for command in path)
+    command = path[-1]
+    if len(path) == 1:
+        return (
+            f"NAME:\n   {name} - {command.short}\n\n"
+            f"USAGE:\n   {name} [global options] command [command options] [arguments...]\n\n"
+            f"VERSION:\n   {program.version}\n\n"
+            f"COMMANDS:\n{_commands(command)}\n"
+            f"GLOBAL OPTIONS:\n{_options((*program.flags, _HELP, VERSION))}"
+        )
+    if command.children:
+        return (
+            f"NAME:\n   {name} - {command.short}\n\n"
+            f"USAGE:\n   {name} command [command options] [arguments...]\n\n"
+            f"COMMANDS:\n{_commands(command)}\n"
+            f"OPTIONS:\n{_options((_HELP,))}   \n"
+        )
+    options = " [command options]" if command.flags else ""
+    text = (
+        f"NAME:\n   {name} - {command.short}\n\nUSAGE:\n   {name}{options} {command.use.partition(' ')[2]}\n"
+    )
+    if command.long:
+        lines = "".join(f"   {line}".rstrip() + "\n" for line in command.long.split("\n"))
+        text += f"\nDESCRIPTION:\n{lines}"
+    if command.flags:
+        text += f"\nOPTIONS:\n{_options(command.flags)}   \n"
+    return text
+
+
+def _commands(command: Command) -> str:
+    return _padded((", ".join((one.name, *one.aliases)), one.short) for one in command.children)
+
+
+def _options(flags: Iterable[Flag]) -> str:
+    return _padded(_row(flag) for flag in flags)
+
+
+def _row(flag: Flag) -> tuple[str, str]:
+    """A flag's names and text. The first word in backquotes stands for the value."""
+    text, value = flag.text, "" if flag.kind == "bool" else " value"
+    if "`" in text:
+        before, word, after = text.split("`", 2)
+        text, value = before + word + after, f" {word}"
+    names = ", ".join(
+        f"{'-' if len(name) == 1 else '--'}{name}{value}" for name in (flag.name, flag.short) if name
+    )
+    if flag.kind == "int":
+        text += f" (default: {flag.default})"
+    elif flag.kind == "duration":
+        text += f" (default: {float(str(flag.default)):g}s)"
+    elif flag.kind == "string" and flag.default:
+        text += f' (default: "{flag.default}")'
+    return names, text
+
+
+def _padded(rows: Iterable[tuple[str, str]]) -> str:
+    rows = list(rows)
+    width = max(len(left) for left, _ in rows) + 2
+    return "".join(f"   {left:{width}}{right}\n" for left, right in rows)

@@ -1,0 +1,85 @@
+"""``watch`` and ``exec-watch``."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+
+from ..ctl.errors import Failure
+from ..ctl.output import complain, write
+from ..goflags.go_format import quoted
+from .client import ClusterError, Request, key_path
+from .context import Context
+from .errors import BAD_ARGS, REFUSED, error
+from .printer import Event, event_of, show_event
+
+__all__ = ["exec_watch", "watch"]
+
+
+def _events(context: Context, key: str) -> Iterator[Event]:
+    """A key's changes, one after the other, none left out; directories' own are not told."""
+    client = context.client()
+    after = context.number("after-index")
+    index = after + 1 if after else 0
+    while True:
+        query = {"recursive": str(context.yes("recursive")).lower(), "wait": "true", "waitIndex": str(index)}
+        try:
+            answer = client.ask(Request("GET", key_path(key), query, waits=True))
+        except ClusterError as problem:
+            raise error(problem.report, REFUSED) from None
+        if answer.status == 200 and not answer.body:
+            continue  # the member ended the wait
+        event = event_of(answer)
+        index = event.node.modified_index + 1
+        yield event
+
+
+def watch(context: Context) -> None:
+    """``watch``: the next change, or with ``--forever`` all from now on. An interrupt is a good end."""
+    signal.signal(signal.SIGINT, _leave)
+    for event in _events(context, context.key()):
+        if event.node.dir:
+            continue
+        if context.yes("recursive"):
+            write(f"[{event.action}] {event.node.key}\n")
+        show_event(event, context.output)
+        if not context.yes("forever"):
+            return
+
+
+def _leave(*_: object) -> None:
+    os._exit(0)
+
+
+def exec_watch(context: Context) -> None:
+    """``exec-watch``: run a command for each change, without waiting for the one before."""
+    signal.signal(signal.SIGINT, _leave)
+    if len(context.arguments) < 2:
+        raise error("key and command to exec required")
+    key, *command = context.arguments
+    running: list[subprocess.Popen[bytes]] = []
+    for event in _events(context, key):
+        if event.node.dir:
+            complain(f"Ignored dir {event.node.key} change\n")
+            continue
+        running = [one for one in running if one.poll() is None]
+        try:
+            running.append(
+                subprocess.Popen(command, stdin=subprocess.DEVNULL, env=_variables(context, event))
+            )
+        except OSError as problem:
+            why = (
+                "executable file not found in $PATH" if problem.errno == 2 else str(problem.strerror).lower()
+            )
+            raise Failure(BAD_ARGS, f"exec: {quoted(command[0])}: {why}") from None
+
+
+def _variables(context: Context, event: Event) -> dict[str, str]:
+    return dict(context.environment) | {
+        "ETCD_WATCH_ACTION": event.action,
+        "ETCD_WATCH_MODIFIED_INDEX": str(event.node.modified_index),
+        "ETCD_WATCH_KEY": event.node.key,
+        "ETCD_WATCH_VALUE": event.node.value,
+    }

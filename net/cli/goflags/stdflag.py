@@ -1,0 +1,89 @@
+"""Flags as the commands of API 2 take them: ``-name`` and ``--name`` are the same, letters do not join.
+
+Flags may stand before or behind a command's arguments, which keep their order. A word that begins with a
+dash, stands behind an argument and is no flag of the command is an argument: ``set /temperature -5`` works.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from .go_format import parse_bool, parse_duration, parse_int, quoted
+from .pflag import Flag, FlagError, Parsed, Value
+
+__all__ = ["by_name", "parse_words"]
+
+
+def by_name(flags: Sequence[Flag]) -> dict[str, Flag]:
+    """Flags by every name that they have."""
+    return {name: flag for flag in flags for name in (flag.name, flag.short) if name}
+
+
+def parse_words(flags: Mapping[str, Flag], words: Sequence[str], mixed: bool = True) -> Parsed:
+    """Take a command line apart.
+
+    Args:
+        flags: From ``by_name``.
+        words: The words behind the command's name.
+        mixed: Whether flags may follow arguments; otherwise the first argument ends them.
+
+    Raises:
+        FlagError: A flag that does not exist, or a value that it does not take.
+    """
+    parsed = Parsed({}, [])
+    rest = list(words)
+    while rest:
+        word = rest.pop(0)
+        name, equals, value = word.lstrip("-").partition("=")
+        if word == "--":
+            parsed.dash = len(parsed.arguments)
+            parsed.arguments += rest
+            break
+        if word[:1] != "-" or word == "-" or (parsed.arguments and name not in flags):
+            parsed.arguments.append(word)
+            if not mixed:
+                parsed.arguments += rest
+                break
+            continue
+        if name in ("help", "h"):
+            parsed.help = True
+            continue
+        flag = _flag(flags, word, name)
+        if flag.kind == "bool" and not equals:
+            value = "true"
+        elif not equals:
+            if not rest:
+                raise FlagError(f"flag needs an argument: -{name}")
+            value = rest.pop(0)
+        _set(parsed, flag, name, value)
+    return parsed
+
+
+def _flag(flags: Mapping[str, Flag], word: str, name: str) -> Flag:
+    if not name or word.startswith("---"):
+        raise FlagError(f"bad flag syntax: {word}")
+    if name not in flags:
+        raise FlagError(f"flag provided but not defined: -{name}")
+    return flags[name]
+
+
+def _set(parsed: Parsed, flag: Flag, name: str, word: str) -> None:
+    if flag.kind == "strings":
+        before = parsed.given.get(flag.name, ())
+        parsed.given[flag.name] = (*(before if isinstance(before, tuple) else ()), word)
+        return
+    try:
+        parsed.given[flag.name] = _value(flag, word)
+    except ValueError:
+        kind = "boolean value" if flag.kind == "bool" else "value"
+        raise FlagError(f"invalid {kind} {quoted(word)} for flag -{name}: parse error") from None
+
+
+def _value(flag: Flag, word: str) -> Value:
+    if flag.kind == "bool":
+        return parse_bool(word)
+    if flag.kind == "int":
+        return parse_int(word, 0)
+    if flag.kind == "duration":
+        return parse_duration(word)
+    return word

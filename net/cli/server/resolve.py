@@ -1,0 +1,421 @@
+"""From the values of flags to a member's configuration: defaults, rules between flags, etcd's refusals.
+
+Nothing is read from a disk or the network here, so that a wrong command line is known at once.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import math
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from tercet.net.config import MemberConfig, ProxyMode
+from tercet.net.telemetry.log import LEVELS
+from tercet.net.telemetry.log_rotation import Rotation, read_rotation
+from tercet.net.tls.settings import ClientTls, TlsError, TlsSettings, check_settings
+
+from ..goflags.values import FlagError, Value, check_url, parse_duration, read_value
+from .feature_gates import feature_gates
+from .flag_table import FLAGS, TABLE, Effect, Kind
+
+__all__ = ["resolve"]
+
+ELECTION_MS_MAX: Final = 50_000
+#: Well below what one frame between members may hold (core/wire/peer.py).
+REQUEST_BYTES_MAX: Final = 10 << 20
+#: Between two looks of a proxy at the members, however often the flag wants them.
+REFRESH_SECONDS_MIN: Final = 0.1
+_HOUR: Final = 3600.0
+#: Field of ``MemberConfig`` -> the flag that it is.
+_PLAIN: Final = {
+    one.name: flag for one in fields(MemberConfig) if (flag := one.name.replace("_", "-")) in FLAGS
+}
+_TIMES: Final = frozenset(
+    flag.name for flag in TABLE if flag.kind is Kind.DURATION or flag.name == "auth-token-ttl"
+)
+_LISTEN: Final = ("listen-peer-urls", "listen-client-urls", "listen-metrics-urls", "listen-client-http-urls")
+_ADVERTISE: Final = ("initial-advertise-peer-urls", "advertise-client-urls")
+
+
+class _Values:
+    """The flags' values by name, defaults filled in, each with its type."""
+
+    def __init__(self, given: Mapping[str, Value]) -> None:
+        self.given = given = {**given, **feature_gates(str(given.get("feature-gates", "")))}
+        self._values: dict[str, Value] = {flag.name: read_value(flag, flag.default) for flag in TABLE}
+        self._values.update(given)
+        for name, value in given.items():  # the old spelling counts where the new one is not given
+            plain = name.removeprefix("experimental-")
+            if plain != name and plain not in given:
+                self._values[plain] = value
+
+    def advertise(self, host: str) -> None:
+        """As in etcd: who listens on all addresses and advertises the default, ``localhost``, means this."""
+        for listen, advertise in zip(_LISTEN, _ADVERTISE, strict=False):
+            url = urlsplit(self.texts(listen)[0])
+            default = read_value(FLAGS[advertise], FLAGS[advertise].default)
+            if url.hostname == "0.0.0.0" and self._values[advertise] == default:
+                self._values[advertise] = (f"http://{host}:{url.port}",)
+
+    def plain(self, name: str) -> Any:
+        """As a field of ``MemberConfig`` has it: times are seconds."""
+        found = self._values[name]
+        return float(found) if name in _TIMES and isinstance(found, int) else found
+
+    def text(self, name: str) -> str:
+        return str(self._values[name])
+
+    def flag(self, name: str) -> bool:
+        return bool(self._values[name])
+
+    def number(self, name: str) -> int:
+        found = self._values[name]
+        assert isinstance(found, int), name
+        return found
+
+    def seconds(self, name: str) -> float:
+        found = self._values[name]
+        assert isinstance(found, (int, float)), name
+        return float(found)
+
+    def texts(self, name: str) -> tuple[str, ...]:
+        found = self._values[name]
+        assert isinstance(found, tuple), name
+        return found
+
+
+def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str = "") -> MemberConfig:
+    """Fill in defaults, check everything, and make the configuration; ``FlagError`` in etcd's words.
+
+    Args:
+        given: what was given, by flag.
+        warnings: what should be said at start-up is added.
+        default_host: by which others reach this machine; "": nobody knows.
+    """
+    values = _Values(given)
+    if default_host:
+        values.advertise(default_host)
+    _check_effects(given, warnings)
+    _check_deprecated(values, warnings)
+    _check_log(values)
+    _check_addresses(values)
+    _check_discovery(values)
+    _check_timing(values.number("heartbeat-interval"), values.number("election-timeout"))
+    _check_request_bytes(values.number("max-request-bytes"))
+    _check_features(values)
+    if "listen-client-urls" in given and "advertise-client-urls" not in given and not _may_be_proxy(values):
+        raise FlagError("--advertise-client-urls is required when --listen-client-urls is set explicitly")
+    if values.text("auto-compaction-mode") not in ("periodic", "revision"):
+        raise FlagError(f'unknown auto-compaction-mode "{values.text("auto-compaction-mode")}"')
+    client_tls, peer_tls = _client_tls(values), _peer_tls(values)
+    _check_tls(values, client_tls, peer_tls, warnings)
+    config = _configure(values, client_tls, peer_tls)
+    return config if "corrupt-check-time" in given else replace(config, corrupt_check_time=None)
+
+
+def _check_effects(given: Mapping[str, Value], warnings: list[str]) -> None:
+    for flag in TABLE:
+        if flag.name not in given or given[flag.name] == read_value(flag, flag.default):
+            continue
+        if flag.effect is Effect.REFUSED:
+            raise FlagError(f"--{flag.name} is not supported by this version of Tercet")
+        if flag.effect is Effect.WARNED:
+            warnings.append(f"--{flag.name} has no effect in this version of Tercet")
+
+
+def _check_deprecated(values: _Values, warnings: list[str]) -> None:
+    if values.flag("debug"):
+        warnings.append("[WARNING] Deprecated '--debug' flag is set to true (use '--log-level=debug' instead")
+    packages = values.text("log-package-levels")
+    if packages:
+        warnings.append(
+            f"[WARNING] Deprecated '--log-package-levels={packages}' flag is set;"
+            " use '--logger=zap' flag instead"
+        )
+    if values.text("logger") == "capnslog":
+        warnings.append(
+            "[WARNING] Deprecated '--logger=capnslog' flag is set; use '--logger=zap' flag instead"
+        )
+
+
+def _check_log(values: _Values) -> None:
+    logger, level = values.text("logger"), values.text("log-level")
+    if logger not in ("zap", "capnslog"):
+        raise FlagError(f'unknown logger option "{logger}"')
+    if level not in LEVELS:
+        raise FlagError(f'unknown level "{level}"')
+    if values.text("log-format") not in ("json", "console"):
+        raise FlagError(f"unknown log format: {values.text('log-format')}, supported values json, console")
+    outputs = values.texts("log-outputs")
+    if len(outputs) > 1 and "default" in outputs:
+        raise FlagError('multi logoutput for "default" is not supported yet')
+
+
+def _log_rotation(values: _Values) -> Rotation | None:
+    if not values.flag("enable-log-rotation"):
+        return None
+    files = [one for one in values.texts("log-outputs") if one not in ("default", "stderr", "stdout")]
+    if len(files) != 1:
+        raise FlagError("--log-outputs requires a single file path when --log-rotate-config-json is defined")
+    try:
+        return read_rotation(values.text("log-rotation-config-json"))
+    except ValueError as problem:
+        raise FlagError(str(problem)) from None
+
+
+def _check_addresses(values: _Values) -> None:
+    for name in _LISTEN:
+        for url in values.texts(name):
+            parts = urlsplit(url)
+            host = parts.netloc.rpartition(":")[0].strip("[]")
+            if parts.scheme in ("http", "https") and host not in ("", "localhost") and not _is_address(host):
+                raise FlagError(f"expected IP in URL for binding ({url})")
+    for name in _ADVERTISE:
+        for url in values.texts(name):
+            parts = urlsplit(url)
+            if parts.scheme in ("http", "https") and not parts.netloc.rpartition(":")[0]:
+                raise FlagError(f"unexpected empty host ({url})")
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _check_discovery(values: _Values) -> None:
+    if bool(values.text("discovery-token")) != bool(values.texts("discovery-endpoints")):
+        raise FlagError("--discovery-token and --discovery-endpoints need each other")
+    ways = ("initial-cluster", "discovery", "discovery-srv", "discovery-token")
+    if sum(bool(values.text(name)) for name in ways) > 1:
+        raise FlagError(
+            'multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery" or'
+            ' "discovery-srv"'
+        )
+
+
+def _check_timing(heartbeat: int, election: int) -> None:
+    if heartbeat <= 0:
+        raise FlagError(f"--heartbeat-interval must be >0 (set to {heartbeat}ms)")
+    if election <= 0:
+        raise FlagError(f"--election-timeout must be >0 (set to {election}ms)")
+    if 5 * heartbeat > election:
+        raise FlagError(
+            f"--election-timeout[{election}ms] should be at least as 5 times as"
+            f" --heartbeat-interval[{heartbeat}ms]"
+        )
+    if election > ELECTION_MS_MAX:
+        raise FlagError(
+            f"--election-timeout[{election}ms] is too long, and should be set less than {ELECTION_MS_MAX}ms"
+        )
+
+
+def _check_request_bytes(size: int) -> None:
+    if not 0 < size <= REQUEST_BYTES_MAX:
+        raise FlagError(
+            f"--max-request-bytes must be 1 to {REQUEST_BYTES_MAX}"
+            f" (a member must be able to send a request on to the others); got {size}"
+        )
+
+
+def _check_features(values: _Values) -> None:
+    if values.seconds("downgrade-check-time") <= 0:
+        raise FlagError("DowngradeCheckTime must be positive")
+    learners = values.number("max-learners")
+    if not 0 <= learners < 1 << 31:
+        raise FlagError(f"--max-learners must be 0 to {(1 << 31) - 1}, got {learners}")
+    interval = values.seconds("compact-hash-check-time")
+    if interval <= 0:
+        raise FlagError(f"--experimental-compact-hash-check-time must be >0 (set to {interval:g}s)")
+    if values.flag("enable-lease-checkpoint-persist") and not values.flag("enable-lease-checkpoint"):
+        raise FlagError(
+            "setting experimental-enable-lease-checkpoint-persist requires"
+            " experimental-enable-lease-checkpoint"
+        )
+
+
+# TLS.
+
+
+def _client_tls(values: _Values) -> TlsSettings:
+    return TlsSettings(
+        cert_file=values.text("cert-file"),
+        key_file=values.text("key-file"),
+        client_cert_file=values.text("client-cert-file"),
+        client_key_file=values.text("client-key-file"),
+        trusted_ca_file=values.text("trusted-ca-file"),
+        client_cert_auth=values.flag("client-cert-auth"),
+        crl_file=values.text("client-crl-file"),
+        allowed_cn=values.text("client-cert-allowed-cn"),
+        allowed_hostname=values.text("client-cert-allowed-hostname"),
+        auto=values.flag("auto-tls"),
+        cipher_suites=values.texts("cipher-suites"),
+        min_version=values.text("tls-min-version"),
+        max_version=values.text("tls-max-version"),
+        skip_san_check=True,  # clients may come from anywhere: only members are tied to their addresses
+        self_signed_years=values.number("self-signed-cert-validity"),
+    )
+
+
+def _peer_tls(values: _Values) -> TlsSettings:
+    return TlsSettings(
+        cert_file=values.text("peer-cert-file"),
+        key_file=values.text("peer-key-file"),
+        client_cert_file=values.text("peer-client-cert-file"),
+        client_key_file=values.text("peer-client-key-file"),
+        trusted_ca_file=values.text("peer-trusted-ca-file"),
+        client_cert_auth=values.flag("peer-client-cert-auth"),
+        crl_file=values.text("peer-crl-file"),
+        allowed_cn=values.text("peer-cert-allowed-cn"),
+        allowed_hostname=values.text("peer-cert-allowed-hostname"),
+        auto=values.flag("peer-auto-tls"),
+        cipher_suites=values.texts("cipher-suites"),
+        min_version=values.text("tls-min-version"),
+        max_version=values.text("tls-max-version"),
+        skip_san_check=values.flag("peer-skip-client-san-verification"),
+        self_signed_years=values.number("self-signed-cert-validity"),
+        server_name=values.text("discovery-srv"),
+    )
+
+
+def _check_tls(values: _Values, client: TlsSettings, peer: TlsSettings, warnings: list[str]) -> None:
+    """Certificates where URLs ask for them; a warning where they are given in vain."""
+    try:
+        check_settings(client)
+        check_settings(peer)
+    except TlsError as problem:
+        raise FlagError(str(problem)) from None
+    for url in (*values.texts("listen-client-urls"), *values.texts("listen-client-http-urls"),
+                *values.texts("listen-metrics-urls")):  # fmt: skip
+        if _is_secure(url) and not client.usable:
+            raise FlagError(
+                f"TLS key/cert (--cert-file, --key-file) must be provided for client url {url}"
+                " with HTTPS scheme"
+            )
+    for url in values.texts("listen-peer-urls"):
+        if _is_secure(url) and not peer.usable:
+            address = url.partition("://")[2]
+            raise FlagError(f"cannot listen on TLS for {address}: KeyFile and CertFile are not presented")
+    for urls, settings, option in (
+        (values.texts("listen-client-urls"), client, "client-cert-auth"),
+        (values.texts("listen-peer-urls"), peer, "peer-client-cert-auth"),
+    ):
+        if all(_is_secure(url) for url in urls):
+            continue
+        if not settings.empty:
+            warnings.append(
+                "scheme is HTTP while key and cert files are present; ignoring key and cert files"
+            )
+        if settings.client_cert_auth:
+            warnings.append(
+                f"scheme is HTTP while --{option} is enabled; ignoring client cert auth for this URL"
+            )
+
+
+def _is_secure(url: str) -> bool:
+    return url.startswith(("https://", "unixs://"))
+
+
+# The rest.
+
+
+def _initial_cluster(text: str, name: str) -> tuple[dict[str, tuple[str, ...]], str]:
+    """Read ``n1=url,n2=url`` (a name may come twice, with another URL each time), and what is wrong with it.
+
+    That matters to a member without a log alone, and nobody knows here whether there is one.
+    """
+    members: dict[str, list[str]] = {}
+    for part in text.split(","):
+        member, _, url = part.strip().partition("=")
+        try:
+            members.setdefault(member, []).append(check_url(url))
+        except ValueError as problem:
+            return {}, f"error setting up initial cluster: {problem} (--initial-cluster={text})"
+    found = {member: tuple(sorted(urls)) for member, urls in members.items()}
+    if name not in members:
+        return found, f'couldn\'t find local name "{name}" in the initial cluster configuration'
+    every = [url for urls in members.values() for url in urls]
+    if len(set(every)) != len(every):
+        return found, f"initial cluster {text} has duplicate url"
+    return found, ""
+
+
+def _retention(text: str, mode: str) -> float:
+    """Seconds or revisions: a bare number is hours or revisions, a duration seconds or, as in etcd, as many
+    revisions as it has nanoseconds."""
+    if text.lstrip("+").isdecimal():
+        return float(int(text)) if mode == "revision" else int(text) * _HOUR
+    try:
+        seconds = parse_duration(text)
+    except ValueError:
+        raise FlagError(f'error parsing CompactionRetention: time: invalid duration "{text}"') from None
+    return seconds * 1e9 if mode == "revision" else seconds
+
+
+def _discovery_tls(values: _Values) -> ClientTls | None:
+    """Towards the members of ``--discovery-endpoints``."""
+    authorities, cert, key = (values.text(f"discovery-{name}") for name in ("cacert", "cert", "key"))
+    if not (authorities or cert or key) and values.flag("discovery-insecure-transport"):
+        return None
+    trusting = values.flag("discovery-insecure-skip-tls-verify")
+    return ClientTls(ca_file=authorities, cert_file=cert, key_file=key, insecure_skip_verify=trusting)
+
+
+def _discovery_login(values: _Values) -> tuple[str, str] | None:
+    name, _, password = values.text("discovery-user").partition(":")
+    return (name, values.text("discovery-password") or password) if name else None
+
+
+def _may_be_proxy(values: _Values) -> bool:
+    """Nobody needs to know where a proxy is."""
+    falls_back = bool(values.text("discovery")) and values.text("discovery-fallback") == "proxy"
+    return falls_back or values.text("proxy") != "off"
+
+
+def _proxy_mode(values: _Values) -> ProxyMode:
+    def seconds(name: str) -> float:
+        return values.number(f"proxy-{name}") / 1000
+
+    return ProxyMode(
+        mode=values.text("proxy"),
+        failure_wait=seconds("failure-wait"),
+        refresh_interval=max(seconds("refresh-interval"), REFRESH_SECONDS_MIN),
+        dial_timeout=seconds("dial-timeout") or math.inf,
+        write_timeout=seconds("write-timeout") or math.inf,
+        read_timeout=seconds("read-timeout"),
+    )
+
+
+def _configure(values: _Values, client_tls: TlsSettings, peer_tls: TlsSettings) -> MemberConfig:
+    """Each field is the flag of its own name, but for those that say here what they are."""
+    name, domain = values.text("name"), values.text("discovery-srv")
+    own_urls = values.texts("initial-advertise-peer-urls")
+    meeting = values.text("discovery") or values.text("discovery-token")
+    text = values.text("initial-cluster") or ",".join(f"{name}={url}" for url in own_urls)
+    members, problem = ({}, "") if domain else _initial_cluster(text, name)
+    mode = values.text("auto-compaction-mode")
+    plain = MemberConfig(**{field: values.plain(flag) for field, flag in _PLAIN.items()})
+    return replace(
+        plain,
+        data_dir=values.text("data-dir") or f"{name}.etcd",
+        initial_cluster=members,
+        initial_cluster_problem=problem,
+        initial_cluster_token=meeting or values.text("initial-cluster-token"),
+        proxy=_proxy_mode(values),
+        discovery_tls=_discovery_tls(values),
+        discovery_login=_discovery_login(values),
+        heartbeat_interval_ms=values.number("heartbeat-interval"),
+        election_timeout_ms=values.number("election-timeout"),
+        snapshot_count=values.number("snapshot-count") or 100_000,
+        auto_compaction_retention=_retention(values.text("auto-compaction-retention"), mode),
+        client_tls=client_tls,
+        peer_tls=peer_tls,
+        log_level="debug" if values.flag("debug") else values.text("log-level"),
+        log_rotation=_log_rotation(values),
+        trace_file=values.text("trace"),
+    )

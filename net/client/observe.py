@@ -1,0 +1,91 @@
+"""Following something that is made of keys: how it is now, and again each time that it has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+from tercet.core.errors import OutcomeUnknown, TercetError
+from tercet.core.rpc_errors import RpcError, Status
+
+from .encoding import Span
+from .rpc.channel import Calls
+from .rpc.client import Client
+from .rpc.errors import Compacted, NotProcessed, Unreachable
+from .rpc.retry import RETRY_SECONDS
+
+__all__ = ["Views"]
+
+View = TypeVar("View")
+
+
+class Views(Generic[View]):
+    """The present state and each later one, for ``async for``.
+
+    A slow reader skips intermediate states, but never the latest one. While the cluster is unreachable the
+    iterator waits. It reads the state again after every reconnect, so it follows a cluster that was restored
+    from a backup.
+
+    Example::
+
+        await db.put("settings/colour", "blue")
+        async for settings in db.views(prefix="settings/"):
+            assert settings == {"settings/colour": "blue"}
+            break  # or go on: each time that they have changed
+
+    Args:
+        client: Entered.
+        span: The keys that it is made of.
+        look: Reads the state and tells its revision.
+    """
+
+    def __init__(self, client: Client, span: Span, look: Callable[[], Awaitable[tuple[View, int]]]) -> None:
+        self._client = client
+        self._span = span
+        self._look = look
+        self._last: list[View] = []  # what was told, if anything
+        #: The revision of the last read and the connection that was current before it; None: read again.
+        self._read_at: tuple[int, Calls] | None = None
+
+    def __aiter__(self) -> Views[View]:
+        return self
+
+    async def __anext__(self) -> View:
+        """Return the state once it differs from the last one returned. A cancelled call loses nothing."""
+        while True:
+            try:
+                if self._read_at is not None:
+                    await self._change(*self._read_at)
+                    self._read_at = None
+                connection = await self._client.connection()
+                view, revision = await self._look()
+            except TercetError as error:
+                self._read_at = None
+                if not _is_transient(error):
+                    raise
+                await self._client.world.clock.sleep(RETRY_SECONDS)
+            else:
+                self._read_at = revision, connection
+                if self._last != [view]:
+                    self._last = [view]
+                    return view
+
+    async def _change(self, revision: int, connection: Calls) -> None:
+        """Wait until a key may have changed since the read at ``revision``.
+
+        The revision is valid only on the same connection: another one may lead to a restored cluster.
+        """
+        if not connection.usable:
+            return
+        start, end = self._span
+        async with self._client.watch(
+            start, range_end=end, start_revision=revision + 1, seen_revision=revision, resume=False
+        ) as watch:
+            await watch.receive()
+
+
+def _is_transient(error: TercetError) -> bool:
+    """Return whether reading the state again later may succeed."""
+    if isinstance(error, RpcError) and error.code == Status.UNAVAILABLE:
+        return True
+    return isinstance(error, (Compacted, NotProcessed, OutcomeUnknown, Unreachable))

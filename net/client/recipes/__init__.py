@@ -1,0 +1,1 @@
+"""Coordination recipes on keys and leases: locks, elections, barriers, queues and a service registry."""

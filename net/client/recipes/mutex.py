@@ -1,0 +1,206 @@
+"""Standing in line: what locks, semaphores and elections have in common.
+
+Everybody puts a key of his own below one name, and those whose keys were created first have their turn. The
+key goes with its owner's lease, so who dies or is cut off leaves the line by himself. Keys are laid out as by
+etcd's own recipes: whoever uses those, or ``etcdctl lock``, stands in the same line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from math import inf
+from typing import Final
+
+from tercet.core.errors import OutcomeUnknown, Rejected
+
+from ..encoding import decode, encode
+from ..lease import Lease, LeaseLost, hold_by_lease
+from ..rpc.client import Client
+from ..rpc.errors import Compacted, Unreachable
+from ..rpc.prefix import prefix_end
+from ..rpc.retry import RETRY_SECONDS
+from ..rpc.values import Compare, Get, GetResult, KeyValue, Put
+from .ownership import OwnedKey, guard_key
+
+__all__ = ["Held", "Line", "NotAcquired", "is_place", "owned_key", "take_place"]
+
+#: A waiter reads the queue again after this many seconds without an event, in case its watch missed one.
+RECHECK_SECONDS: Final = 30.0
+
+
+class NotAcquired(Rejected):
+    """Others held it for as long as the caller wanted to wait.
+
+    Example::
+
+        async with db.lock("backup"):
+            try:
+                async with db.lock("backup", wait=0):
+                    raise AssertionError("never two at a time")
+            except tercet.NotAcquired:
+                print("later, then")
+    """
+
+
+class Held:
+    """What its owner holds: a lock, a place at a semaphore, an office.
+
+    ``revision`` is the fencing token: higher for each holder than for those before him. Whatever the holder
+    writes to should remember the highest one that it has seen, and refuse a lower one.
+
+    Example::
+
+        async with db.lock("backup") as held:
+            await db.put("last-backup", "now", held=held)  # refused if the lock was lost
+            print("fencing token:", held.revision)
+    """
+
+    def __init__(self, key: bytes, revision: int, lease: Lease) -> None:
+        self.key = key
+        self.revision = revision
+        self.lease = lease
+
+    def __repr__(self) -> str:
+        return f"<{decode(self.key)} held at revision {self.revision}, {self.lease!r}>"
+
+    def is_held(self) -> Compare:
+        """Return the condition that the key has not been deleted; see ``conditions``."""
+        return Compare.create_revision(self.key, "=", self.revision)
+
+    def conditions(self) -> list[Compare]:
+        """Return the conditions of a fenced write: the key was not deleted, and still has its lease.
+
+        Waiters ignore a key that was overwritten without its lease, so the next holder may have started.
+        """
+        return [self.is_held(), Compare.lease(self.key, "=", self.lease.id)]
+
+
+def owned_key(held: Held) -> OwnedKey:
+    """Return the key that represents ``held``, for ``guard_key``."""
+    return OwnedKey(held.key, held.revision, held.lease.id, held.lease.ttl)
+
+
+def _name(lease_id: int) -> bytes:
+    """What etcd's recipes call the key of a lease."""
+    return b"%x" % (lease_id & (1 << 64) - 1)
+
+
+def is_place(prefix: bytes, row: KeyValue) -> bool:
+    """Return whether ``row`` is a contender's key; applications may keep other keys below ``prefix``.
+
+    ``row`` must not come from a ``keys_only`` range: etcd 3.7 omits the lease there.
+    """
+    return row.lease != 0 and row.key == prefix + _name(row.lease)
+
+
+async def take_place(client: Client, prefix: bytes, lease: Lease, value: bytes = b"") -> Held:
+    """Create the lease's own key below ``prefix``.
+
+    A second attempt finds what the first one did, so that no outcome stays unknown.
+    """
+    key = prefix + _name(lease.id)
+    done = await client.txn(
+        [Compare.create_revision(key, "=", 0)], [Put(key, value, lease.id)], [Get(key)], repeatable=True
+    )
+    revision = done.header.revision
+    if not done.succeeded:
+        [found] = done.responses
+        assert isinstance(found, GetResult)
+        revision = found.kvs[0].create_revision
+    return Held(key, revision, lease)
+
+
+class Line:
+    """The line below ``name``, of whom the first ``size`` have their turn."""
+
+    def __init__(self, client: Client, name: str | bytes, size: int = 1) -> None:
+        if size < 1:
+            raise ValueError(f"need room for at least one, got {size}")
+        self._client = client
+        self._size = size
+        self.prefix = encode(name) + b"/"
+
+    @asynccontextmanager
+    async def hold(self, value: bytes, ttl: int, wait: float | None) -> AsyncIterator[Held]:
+        """Acquire, and hold while the body runs. Losing the lease or the key cancels the body.
+
+        Args:
+            value: The key's value.
+            ttl: The lease's TTL in seconds.
+            wait: Seconds to wait; 0: acquire only if free; None: no limit.
+        """
+        clock = self._client.world.clock
+        until = inf if wait is None else clock.monotonic() + wait
+
+        async def gain(lease: Lease) -> Held:
+            held = await take_place(self._client, self.prefix, lease, value)
+            left = None if wait is None else max(0.0, until - clock.monotonic())
+            if not await self._wait(held, left):
+                raise NotAcquired(f"{decode(self.prefix[:-1])!r} is held by others")
+            return held
+
+        client = self._client
+        async with hold_by_lease(client, ttl, gain, until) as held, guard_key(client, owned_key(held)):
+            yield held
+
+    async def _wait(self, held: Held, wait: float | None) -> bool:
+        """True once it is the holder's turn, False when ``wait`` is over."""
+        if wait is None:
+            await self._turn(held)
+            return True
+        if await self._before(held) is None:
+            return True
+        with self._client.world.clock.timeout(wait) as scope:
+            await self._turn(held)
+        return not scope.cancelled_caught
+
+    async def _turn(self, held: Held) -> None:
+        """Return once it is the holder's turn; what fails meanwhile is tried again while the lease lives."""
+        while True:
+            try:
+                before = await self._before(held)
+                if before is None:
+                    return
+                with self._client.world.clock.timeout(RECHECK_SECONDS):
+                    await self._let_go(*before)
+            except LeaseLost:
+                raise
+            except (Compacted, OutcomeUnknown, Unreachable):
+                await self._client.world.clock.sleep(RETRY_SECONDS)
+
+    async def _let_go(self, last: bytes, revision: int) -> None:
+        """Wait until a contender that was queued at ``revision`` may have left.
+
+        A lock's waiter watches only its predecessor ``last``; a semaphore's waiter watches all contenders.
+        """
+        key, end = (last, b"") if self._size == 1 else (self.prefix, prefix_end(self.prefix))
+        async with self._client.watch(key, range_end=end, start_revision=revision + 1) as watch:
+            async for batch in watch:
+                if any(one.kind == "delete" or not is_place(self.prefix, one.kv) for one in batch.events):
+                    return
+
+    async def _before(self, held: Held) -> tuple[bytes, int] | None:
+        """The last of those who were here before, and when it was seen; None when it is the holder's turn."""
+        others, revision = await self._older(held, self._size)
+        places = [row for row in others if is_place(self.prefix, row)]
+        if len(places) < len(others):  # somebody keeps something else below this name: look at all of them
+            others, revision = await self._older(held, 0)
+            places = [row for row in others if is_place(self.prefix, row)]
+        return (places[0].key, revision) if len(places) >= self._size else None
+
+    async def _older(self, held: Held, limit: int) -> tuple[tuple[KeyValue, ...], int]:
+        """Return the keys created before ``held``, newest first, and the revision of the read."""
+        older = Get(
+            self.prefix,
+            prefix_end(self.prefix),
+            limit=limit,
+            sort_order="descend",
+            sort_target="create",
+            max_create_revision=held.revision - 1,
+        )
+        seen = await self._client.txn((), [Get(held.key), older], repeatable=True)
+        own, others = (found for found in seen.responses if isinstance(found, GetResult))
+        if not any(map(owned_key(held).matches, own.kvs)):
+            raise owned_key(held).lost()
+        return others.kvs, seen.header.revision

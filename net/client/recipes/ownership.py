@@ -1,0 +1,102 @@
+"""Detect that a key which represents ownership (a lock key, a job's claim) was taken from its owner.
+
+A live lease does not prove ownership: an operator can delete the key, or overwrite it without the lease, and
+the next waiter then acquires the lock. The owner therefore watches its key, and reads it once more at exit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from tercet.core.errors import TercetError
+from tercet.net.tasks import beside
+
+from ..encoding import decode
+from ..lease import LeaseLost
+from ..rpc.client import Client
+from ..rpc.values import KeyValue
+
+__all__ = ["OwnedKey", "confirm_key", "guard_key", "watch_while"]
+
+#: Pause after the server cancels a watch, in seconds.
+_RETRY_SECONDS: Final = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class OwnedKey:
+    """One incarnation of a key, attached to the lease ``lease_id`` of ``ttl`` seconds."""
+
+    key: bytes
+    create_revision: int
+    lease_id: int
+    ttl: int
+
+    def matches(self, row: KeyValue) -> bool:
+        """Return whether ``row`` is this incarnation and still has the lease."""
+        return row.create_revision == self.create_revision and row.lease == self.lease_id
+
+    def lost(self) -> LeaseLost:
+        """Return the error that reports the loss of the key."""
+        return LeaseLost(f"{decode(self.key)!r} was deleted or overwritten, or its lease was revoked")
+
+
+@asynccontextmanager
+async def guard_key(client: Client, owned: OwnedKey) -> AsyncIterator[None]:
+    """Run the body while the key is owned. A normal exit proves that it was owned throughout.
+
+    Raises:
+        LeaseLost: The key was lost and the body was cancelled, or ``confirm_key`` failed after the body. An
+            exception of the body takes precedence.
+    """
+    async with beside(partial(_raise_on_loss, client, owned)):
+        yield
+    await confirm_key(client, owned)  # the body may have blocked the event loop, or outrun the watch
+
+
+async def confirm_key(client: Client, owned: OwnedKey) -> None:
+    """Check with a linearizable read that the key is still owned.
+
+    Raises:
+        LeaseLost: The key was lost, or the read did not succeed within the client's request timeout.
+    """
+    try:
+        found = await client.get(owned.key)
+    except TercetError as error:
+        raise LeaseLost(f"could not confirm that {decode(owned.key)!r} is still held: {error}") from error
+    if not any(map(owned.matches, found.kvs)):
+        raise owned.lost()
+
+
+async def watch_while(
+    client: Client, key: bytes, revision: int, ttl: int, valid: Callable[[KeyValue], bool] = lambda _: True
+) -> None:
+    """Return once ``key``, which existed at ``revision``, is deleted or no longer ``valid``.
+
+    The key is also read every ``ttl / 3`` seconds, because a watch can miss the change: its connection may
+    be dead, and etcd 3.4.23 drops a deletion at the compacted revision. Failed requests are retried until
+    the caller cancels.
+    """
+    clock, interval = client.world.clock, ttl / 3
+    while True:
+        with clock.timeout(interval):
+            try:
+                async with client.watch(key, start_revision=revision + 1) as watch:
+                    async for batch in watch:
+                        if any(event.kind == "delete" or not valid(event.kv) for event in batch.events):
+                            return
+            except TercetError:
+                await clock.sleep(_RETRY_SECONDS)
+        with suppress(TercetError):
+            found = await client.get(key, timeout=interval)
+            if not any(map(valid, found.kvs)):
+                return
+            revision = found.header.revision
+
+
+async def _raise_on_loss(client: Client, owned: OwnedKey) -> None:
+    await watch_while(client, owned.key, owned.create_revision, owned.ttl, owned.matches)
+    raise owned.lost()

@@ -1,0 +1,125 @@
+"""A queue of jobs: each is taken by one worker, and comes back when that one dies.
+
+A job is a key below ``name/jobs/``, named by a revision that was drawn for it, so that the keys are in the
+order of arrival. A worker claims it by a key below ``name/claims/`` that goes with his lease, and deletes
+both in one transaction when he is done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import AnyStr, Generic
+
+from ..encoding import Reader, below, encode, reader_of
+from ..lease import Lease, hold_by_lease
+from ..observe import Views
+from ..rpc.client import Client
+from ..rpc.values import Compare, Delete, Get, GetResult, Operation, Put
+from .mutex import Held, owned_key
+from .ownership import guard_key
+
+__all__ = ["Job", "Queue"]
+
+
+class Job(Held, Generic[AnyStr]):
+    """A job that was taken; see ``Held`` for its fencing token.
+
+    Example::
+
+        await db.queue("pictures").put("cat.png")
+        async with db.queue("pictures").take() as job:
+            await db.put(f"small/{job.value}", "...", held=job)
+    """
+
+    def __init__(self, held: Held, value: AnyStr) -> None:
+        super().__init__(held.key, held.revision, held.lease)
+        self.value: AnyStr = value
+
+
+class Queue(Generic[AnyStr]):
+    """Jobs in the order in which they were put.
+
+    A job is done at least once: when its worker dies, is cut off or raises, another one gets it. So doing it
+    again must be harmless, or be refused by its fencing token.
+
+    Example::
+
+        queue = db.queue("pictures")
+        await queue.put("cat.png")
+        async with queue.take() as job:
+            assert job.value == "cat.png"
+        assert await queue.size() == 0
+    """
+
+    def __init__(self, client: Client, name: AnyStr) -> None:
+        self._client = client
+        self._name = encode(name)
+        self._jobs = self._name + b"/jobs/"
+        self._claims = self._name + b"/claims/"
+        self._read: Reader[AnyStr] = reader_of(name)
+
+    async def put(self, value: str | bytes) -> None:
+        """Add a job at the end. Raises ``OutcomeUnknown`` when it may be in the queue, or not."""
+        ticket = await self._client.txn((), [Put(self._name)], repeatable=True)
+        await self._client.put(self._jobs + b"%016x" % ticket.header.revision, encode(value))
+
+    async def size(self) -> int:
+        """How many jobs are not done yet."""
+        start, end = below(self._jobs)
+        return (await self._client.get(start, range_end=end, count_only=True)).count
+
+    @asynccontextmanager
+    async def take(self, *, ttl: int = 5) -> AsyncIterator[Job[AnyStr]]:
+        """Wait for a job and do it in the body: it is done when that ends, and comes back when that raises.
+
+        Args:
+            ttl: Seconds until another worker gets the job when this one has died or is cut off.
+
+        Raises:
+            LeaseLost: The claim or its lease was lost, and the body was cancelled. Another worker may get
+                the job.
+        """
+        async with hold_by_lease(self._client, ttl, self._claim) as job:
+            async with guard_key(self._client, owned_key(job)):
+                yield job
+            key = self._jobs + job.key[len(self._claims) :]
+            done = await self._client.txn(
+                job.conditions(), [Delete(key), Delete(job.key)], [Get(key, count_only=True)], repeatable=True
+            )
+            # A retry of a successful attempt also fails the comparison, but then the job is gone.
+            if any(isinstance(found, GetResult) and found.count for found in done.responses):
+                raise owned_key(job).lost()
+
+    async def _claim(self, lease: Lease) -> Job[AnyStr]:
+        """Wait until there is a job that nobody does, and until nobody else was quicker."""
+        async for number, _ in Views(self._client, below(self._name + b"/"), self._first_free):
+            if number is not None and (job := await self._try(number, lease)) is not None:
+                return job
+        raise AssertionError("views never end")
+
+    async def _first_free(self) -> tuple[tuple[bytes | None, int], int]:
+        """The first job that nobody does, or None, and the revision: any change is worth another look."""
+        start, end = below(self._claims)
+        claims = await self._client.get(start, range_end=end)  # etcd 3.7 omits leases with ``keys_only``
+        taken = {row.key[len(self._claims) :] for row in claims.kvs if row.lease}
+        start, end = below(self._jobs)
+        jobs = await self._client.get(start, range_end=end, keys_only=True, limit=len(taken) + 1)
+        numbers = (row.key[len(self._jobs) :] for row in jobs.kvs)
+        revision = claims.header.revision
+        return (next((number for number in numbers if number not in taken), None), revision), revision
+
+    async def _try(self, number: bytes, lease: Lease) -> Job[AnyStr] | None:
+        """Claim a job. Return None if it is done or has a claim; a claim without a lease is deleted."""
+        job, claim = self._jobs + number, self._claims + number
+        free = [Compare.create_revision(job, ">", 0), Compare.create_revision(claim, "=", 0)]
+        looks: list[Operation] = [Get(job), Get(claim)]
+        done = await self._client.txn(free, [Put(claim, b"", lease.id), *looks], looks, repeatable=True)
+        jobs, claims = (look for look in done.responses if isinstance(look, GetResult))
+        if claims.kvs and not claims.kvs[0].lease:  # it was overwritten, and would never expire
+            unchanged = Compare.mod_revision(claim, "=", claims.kvs[0].mod_revision)
+            await self._client.txn([unchanged], [Delete(claim)], repeatable=True)
+        if not claims.kvs or claims.kvs[0].lease != lease.id:
+            return None
+        held = Held(claim, claims.kvs[0].create_revision, lease)
+        return Job(held, self._read(jobs.kvs[0].value))

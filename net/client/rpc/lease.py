@@ -1,0 +1,202 @@
+"""Leases: grant, revoke, look at, and keep alive."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from .errors import RequestTimedOut
+from .protocols import Caller
+from .retry import RETRY_SECONDS
+from .values import Lease, LeaseState
+
+__all__ = ["KeepAlive", "LeaseCalls", "trusted_until"]
+
+KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
+#: The part of a lease's life that its holder counts on: clocks differ, and its last steps take time, too.
+TRUSTED_PART: Final = 0.9
+#: Longest pause between renewals, in seconds. Only a renewal reveals that a lease without keys was revoked.
+RENEWAL_SECONDS_MAX: Final = 2.0
+
+
+def trusted_until(asked_at: float, ttl: float) -> float:
+    """Until when to trust a lease that was granted or renewed for ``ttl`` seconds on being asked then."""
+    return asked_at + ttl * TRUSTED_PART
+
+
+class LeaseCalls(Caller):
+    """The lease calls of ``Client``."""
+
+    #: Returns once the application's event loop has responded. None: the client runs on that loop.
+    ping_application: Callable[[], Awaitable[None]] | None = None
+
+    async def wait_for_application(self) -> None:
+        """Wait while the application's event loop is blocked, so that a hung program keeps no lease."""
+        if self.ping_application is not None:
+            await self.ping_application()
+
+    async def lease_grant(
+        self, ttl: int, *, lease_id: int = 0, timeout: float | None = None, repeatable: bool = False
+    ) -> Lease:
+        """Grant a lease of ``ttl`` seconds (the server may give more); id 0: the server chooses.
+
+        ``repeatable``: ask again when the outcome is unknown; a lease that nobody knows ends by itself.
+        """
+        request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
+        answer = await self.call(
+            "/etcdserverpb.Lease/LeaseGrant",
+            request,
+            rpc.LeaseGrantResponse.FromString,
+            timeout,
+            repeatable=repeatable,
+        )
+        return Lease(answer.ID, answer.TTL)
+
+    async def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> None:
+        """End a lease now; its keys are deleted."""
+        request = rpc.LeaseRevokeRequest(ID=lease_id)
+        await self.call(
+            "/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse.FromString, timeout
+        )
+
+    async def lease_time_to_live(
+        self, lease_id: int, *, keys: bool = False, timeout: float | None = None
+    ) -> LeaseState:
+        """How long a lease still lives, and which keys hang on it."""
+        request = rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
+        answer = await self.call(
+            "/etcdserverpb.Lease/LeaseTimeToLive",
+            request,
+            rpc.LeaseTimeToLiveResponse.FromString,
+            timeout,
+            repeatable=True,
+        )
+        return LeaseState(answer.ID, answer.TTL, answer.grantedTTL, tuple(answer.keys))
+
+    async def leases(self, *, timeout: float | None = None) -> tuple[int, ...]:
+        """The ids of all leases."""
+        answer = await self.call(
+            "/etcdserverpb.Lease/LeaseLeases",
+            rpc.LeaseLeasesRequest(),
+            rpc.LeaseLeasesResponse.FromString,
+            timeout,
+            repeatable=True,
+        )
+        return tuple(lease.ID for lease in answer.leases)
+
+    async def lease_keep_alive_once(self, lease_id: int, *, timeout: float | None = None) -> int:
+        """Renew a lease; the seconds it now lives, 0 when there is no such lease."""
+        answer: bytes | None = None
+        with self.world.clock.timeout(self.request_timeout if timeout is None else timeout):
+            try:
+                answer = await self._ask_to_renew(lease_id)
+            except RpcError as error:
+                if not self.lacks_token(error.message):
+                    raise
+                await self.renew_token()
+                answer = await self._ask_to_renew(lease_id)
+        if answer is None:
+            self.rotate()
+            raise RequestTimedOut(f"lease {lease_id:x} was not renewed in time")
+        return rpc.LeaseKeepAliveResponse.FromString(answer).TTL
+
+    async def _ask_to_renew(self, lease_id: int) -> bytes | None:
+        connection = await self.connection()
+        call = connection.start(KEEP_ALIVE_PATH, self.metadata)
+        try:
+            call.send(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString(), end=True)
+            return await call.receive()
+        finally:
+            call.cancel()
+
+
+class KeepAlive:
+    """Renew a lease while the body of ``async with`` runs: every third of its TTL, at least every 2 s.
+
+    ``lost`` is set when the server reports the lease gone, or when it may have expired by this host's clock.
+    The clock is also checked at exit, in case the body blocked the event loop. The TTL counts from the moment
+    a renewal was sent, so the loss is detected late only if this clock runs slower than the server's.
+
+    Args:
+        client: Entered and logged in.
+        lease_id: Which lease.
+        alive_until: On the client's monotonic clock; None: not known, it is renewed at once.
+        on_lost: Called when ``lost`` is set, in the same moment.
+    """
+
+    def __init__(
+        self,
+        client: LeaseCalls,
+        lease_id: int,
+        *,
+        alive_until: float | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> None:
+        self._client = client
+        self._nurseries = trio.open_nursery()
+        self._nursery: trio.Nursery | None = None
+        self._on_lost = on_lost
+        self._ttl = 0.0  # 0: renew at once
+        self.lease_id = lease_id
+        self.alive_until = client.world.clock.monotonic() + client.request_timeout
+        if alive_until is not None:
+            self._ttl = max(0.0, alive_until - client.world.clock.monotonic())
+            self.alive_until = alive_until
+        self.lost = trio.Event()
+
+    async def __aenter__(self) -> KeepAlive:
+        self._nursery = await self._nurseries.__aenter__()
+        self._nursery.start_soon(self._run)
+        return self
+
+    async def __aexit__(self, *error: Any) -> bool:
+        assert self._nursery is not None
+        if self._client.world.clock.monotonic() >= self.alive_until:
+            self._lose()
+        self._nursery.cancel_scope.cancel()
+        # The body's own error goes on as it is, not in a group.
+        await self._nurseries.__aexit__(None, None, None)
+        return False
+
+    async def _run(self) -> None:
+        await self._pause()
+        while await self._renew():
+            await self._pause()
+        self._lose()
+
+    async def _pause(self) -> None:
+        clock = self._client.world.clock
+        left = max(0.0, self.alive_until - clock.monotonic())
+        await clock.sleep(min(self._ttl / 3, RENEWAL_SECONDS_MAX, left))
+
+    def _lose(self) -> None:
+        if self.lost.is_set():
+            return
+        self.lost.set()
+        if self._on_lost is not None:
+            self._on_lost()
+
+    async def _renew(self) -> bool:
+        """Ask again and again until there is an answer; False when the lease has ended by then."""
+        clock = self._client.world.clock
+        left = self.alive_until - clock.monotonic()
+        patience = max(0.25, left / 4)
+        ttl: int | None = None
+        with clock.timeout(left):
+            while ttl is None:
+                await self._client.wait_for_application()
+                asked_at = clock.monotonic()
+                try:
+                    ttl = await self._client.lease_keep_alive_once(self.lease_id, timeout=patience)
+                    self.alive_until = trusted_until(asked_at, ttl)
+                except TercetError:
+                    self._client.rotate()
+                    await clock.sleep(RETRY_SECONDS)
+        self._ttl = float(ttl or 0)
+        return self._ttl > 0

@@ -1,0 +1,43 @@
+"""What leases and watches ask of their client: one call, one stream, the next member."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from tercet.net.world import World
+
+from .channel import Calls
+
+__all__ = ["Caller"]
+
+
+class Caller:
+    """The part of ``Client`` that its calls are made with."""
+
+    world: World
+    request_timeout: float
+    metadata: tuple[tuple[str, str], ...]
+
+    async def call(
+        self,
+        path: str,
+        request: Any,
+        read: Callable[[bytes], Any],
+        timeout: float | None = None,
+        *,
+        repeatable: bool = False,
+    ) -> Any:
+        raise NotImplementedError
+
+    async def connection(self) -> Calls:
+        raise NotImplementedError
+
+    def lacks_token(self, refusal: str) -> bool:
+        raise NotImplementedError
+
+    async def renew_token(self) -> None:
+        raise NotImplementedError
+
+    def rotate(self) -> None:
+        raise NotImplementedError

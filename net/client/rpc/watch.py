@@ -1,0 +1,340 @@
+"""A watch that resumes after a lost stream and delivers each event exactly once, in revision order.
+
+The resume revision is known once the server has created the watch, so a watch without a start revision misses
+nothing either. Events and progress notifications advance it; nothing lowers it. A batch never ends in the
+middle of a revision.
+
+After a restore from a backup, the same revisions name other changes. Three checks detect that:
+
+1. A response carries another cluster ID.
+2. The member is below a revision that the watch has reached, and a linearizable read confirms it. A member
+   that only lags returns a revision that is high enough.
+3. A new stream starts at the last delivered event instead of the resume revision. It must repeat that event,
+   and no other one below the resume revision. This also works when the restored cluster has overtaken the old
+   revision, but only for revisions that are not compacted.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from math import inf
+from typing import Final, NoReturn
+
+from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from .channel import Call, Calls
+from .errors import ClusterRestored, Compacted, ConnectionLost, NotProcessed, WatchCancelled
+from .protocols import Caller
+from .values import Event, KeyValue, WatchBatch, event_of
+
+__all__ = ["Watch", "orders_requested_progress"]
+
+PATH = "/etcdserverpb.Watch/Watch"
+RETRY_SECONDS = 0.1
+#: An idle watch with ``track_progress`` requests a progress notification at this interval.
+PROGRESS_SECONDS: Final = 5.0
+_RENEWALS_MAX = 5  # of the token, before a refusal for want of one is believed
+
+
+def orders_requested_progress(version: str) -> bool:
+    """Return whether a server of this version sends a requested progress notification after earlier events.
+
+    Older releases of etcd can send it ahead of them (etcd issue 15220 and its follow-ups), and a watch that
+    resumed from it would skip these events. Periodic notifications are ordered in every version.
+    """
+    numbers = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", version)
+    if numbers is None:
+        return False
+    found = tuple(map(int, numbers.groups()))
+    return found >= (3, 5, 13) or (3, 4, 31) <= found < (3, 5, 0)
+
+
+class Watch:
+    """One watch on its own stream; a context manager and an iterator over ``WatchBatch``.
+
+    ``next_revision`` is the resume revision: every earlier event has been delivered. One task at a time may
+    call ``receive``. See ``Client.watch`` for the arguments.
+    """
+
+    def __init__(
+        self,
+        client: Caller,
+        key: bytes,
+        range_end: bytes,
+        start_revision: int,
+        *,
+        prev_kv: bool,
+        progress_notify: bool,
+        track_progress: bool,
+        seen_revision: int,
+        resume: bool,
+    ) -> None:
+        self._client = client
+        self._key = key
+        self._range_end = range_end
+        self._prev_kv = prev_kv
+        self._progress_notify = progress_notify or track_progress
+        self._track_progress = track_progress
+        self._resume = resume
+        self.next_revision = start_revision  # 0: from now on
+        self.reconnects = 0
+        # The history that the watch has seen.
+        self._cluster_id = 0  # 0: not known
+        self._seen_revision = seen_revision  # the cluster has reached this revision
+        self._replay_from = start_revision  # the start revision of a new stream
+        self._last_events: tuple[Event, ...] = ()  # those delivered at ``_replay_from``
+        self._restored = ""  # the evidence of a restore, once there is any
+        # The current stream.
+        self._connection: Calls
+        self._call: Call | None = None
+        self._status_call: Call | None = None  # for the member's version
+        self._revision_call: Call | None = None  # a linearizable read, while the member seems to lag
+        self._fragments: list[Event] = []
+        self._unrepeated: set[KeyValue] | None = None  # puts that the replay must contain; None: it is over
+        self._progress_at = inf  # on the monotonic clock
+
+    async def __aenter__(self) -> Watch:
+        """Create the watch. Raises the errors of ``receive``; then, or if cancelled, no stream stays open."""
+        try:
+            await self._open()
+        except BaseException:
+            self._end()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._end()
+
+    def __del__(self) -> None:
+        """End a watch that was iterated without ``async with``, at its next message."""
+        if self._call is not None:
+            self._call.abandoned = True
+
+    def __aiter__(self) -> Watch:
+        return self
+
+    async def __anext__(self) -> WatchBatch:
+        return await self.receive()
+
+    async def receive(self) -> WatchBatch:
+        """Return the next batch, without a time limit. A cancelled call loses no batch.
+
+        Raises:
+            ClusterRestored: The cluster has another history than the watch has seen; the watch is over.
+            Compacted: Undelivered revisions were compacted; the watch is over.
+            WatchCancelled: The server ended the watch permanently.
+            ConnectionLost: The stream ended; only without ``resume``.
+        """
+        while True:
+            if self._call is None:
+                await self._open()
+                continue
+            try:
+                message = await self._next_message(self._call)
+            except ClusterRestored:
+                raise
+            except TercetError:
+                message = None
+            answer = None if message is None else rpc.WatchResponse.FromString(message)
+            if answer is None or (answer.canceled and self._client.lacks_token(answer.cancel_reason)):
+                await self._again()
+                continue
+            batch = self._read(answer)
+            if batch is not None:
+                return batch
+
+    async def request_progress(self) -> None:
+        """Request a progress notification, a batch without events; see ``orders_requested_progress``."""
+        self._request_progress()
+
+    def _request_progress(self) -> None:
+        if self._call is not None:
+            request = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
+            self._call.send(request.SerializeToString())
+
+    async def _next_message(self, call: Call) -> bytes | None:
+        """Return the stream's next message, or None at its end. Request progress while it is idle."""
+        if self._revision_call is not None:
+            await self._check_revision(self._revision_call)
+        clock = self._client.world.clock
+        while not call.messages and self._progress_at < inf:
+            with clock.timeout(self._progress_at - clock.monotonic()) as idle:
+                message = await call.receive()
+            if not idle.cancelled_caught:
+                return message
+            self._progress_at = clock.monotonic() + PROGRESS_SECONDS
+            status = self._status_call
+            if status is not None and status.messages:
+                if orders_requested_progress(rpc.StatusResponse.FromString(status.messages[0]).version):
+                    self._request_progress()
+        return await call.receive()
+
+    async def _again(self) -> None:
+        """Give up the stream and pause before the next one."""
+        if self._call is not None:
+            self._end()
+            self._client.rotate()
+        if not self._resume:
+            raise ConnectionLost("the stream of a watch ended")
+        self.reconnects += 1
+        await self._client.world.clock.sleep(RETRY_SECONDS)
+
+    async def _open(self) -> None:
+        """Create the watch on any endpoint that responds."""
+        if self._restored:
+            raise ClusterRestored(self._restored)
+        renew, renewals = False, 0
+        while True:
+            try:
+                if renew:
+                    await self._client.renew_token()
+                    renew = False
+                message = await self._create()
+            except RpcError as error:
+                if error.code not in (Status.UNAVAILABLE, Status.CANCELLED, Status.UNKNOWN):
+                    raise
+                message = None
+            except TercetError:
+                message = None
+            if message is None:
+                await self._again()
+                continue
+            answer = rpc.WatchResponse.FromString(message)
+            if self._client.lacks_token(answer.cancel_reason) and renewals < _RENEWALS_MAX:
+                renew, renewals = True, renewals + 1
+                self._end()
+                continue
+            if not answer.created and not answer.canceled:
+                self._refused(answer)
+            self._read(answer)
+            return
+
+    async def _create(self) -> bytes | None:
+        """Return the first response on a new stream, or None if none arrived in time."""
+        self._connection = await self._client.connection()
+        try:
+            call = self._connection.start(PATH, (("hasleader", "true"), *self._client.metadata))
+        except NotProcessed:
+            self._client.rotate()  # it is full, and stays so for as long as its other watches do
+            raise
+        self._call = call
+        self._fragments.clear()
+        # Only puts: some releases of etcd drop a deletion at the compaction revision (etcd issue 19179).
+        self._unrepeated = {event.kv for event in self._last_events if event.kind == "put"}
+        request = rpc.WatchCreateRequest(
+            key=self._key,
+            range_end=self._range_end,
+            start_revision=self._replay_from,
+            prev_kv=self._prev_kv,
+            progress_notify=self._progress_notify,
+        )
+        call.send(rpc.WatchRequest(create_request=request).SerializeToString())
+        if self._track_progress:
+            with suppress(NotProcessed):
+                self._status_call = self._start_unary("/etcdserverpb.Maintenance/Status", b"")
+        message = None
+        with self._client.world.clock.timeout(self._client.request_timeout):
+            message = await call.receive()
+        return message
+
+    def _start_unary(self, path: str, request: bytes) -> Call:
+        """Send a request to the stream's member. The call outlives a cancelled ``receive``."""
+        call = self._connection.start(path, self._client.metadata)
+        call.send(request, end=True)
+        return call
+
+    def _read(self, answer: rpc.WatchResponse) -> WatchBatch | None:
+        """Process a response. Return its batch, or None if it contains nothing for the caller."""
+        self._check_cluster(answer.header.cluster_id)
+        if answer.canceled:
+            if self._replay_from < answer.compact_revision <= self.next_revision:
+                # Only delivered revisions were compacted: replay what remains of them.
+                self._replay_from, self._last_events = answer.compact_revision, ()
+                self._end()
+            else:
+                self._refused(answer)
+            return None
+        revision = answer.header.revision
+        if answer.created:  # also reached from ``receive``, after a cancelled ``_open``
+            self._created(revision)
+            return None
+        self._fragments += [event_of(event) for event in answer.events]
+        if answer.fragment:
+            return None
+        received, self._fragments = self._fragments, []
+        through = received[-1].kv.mod_revision if received else revision
+        self._check_replay(received, through)
+        events = tuple(event for event in received if event.kv.mod_revision >= self.next_revision)
+        if not events and (received or through + 1 < self.next_revision):
+            return None  # a replay, or the progress of a member that lags
+        if events:
+            self._replay_from = through
+            self._last_events = tuple(event for event in events if event.kv.mod_revision == through)
+        self.next_revision = max(self.next_revision, through + 1)
+        self._seen_revision = max(self._seen_revision, through)
+        return WatchBatch(revision, events)
+
+    def _created(self, revision: int) -> None:
+        """Handle the creation of the watch on a member that is at ``revision``."""
+        if not self.next_revision:
+            self.next_revision = self._replay_from = revision + 1
+        if self._track_progress:
+            self._progress_at = self._client.world.clock.monotonic() + PROGRESS_SECONDS
+        if revision >= self._seen_revision:
+            self._seen_revision = max(self._seen_revision, min(revision, self.next_revision - 1))
+            return
+        request = rpc.RangeRequest(key=self._key or b"\0", count_only=True)
+        try:
+            self._revision_call = self._start_unary("/etcdserverpb.KV/Range", request.SerializeToString())
+        except NotProcessed:
+            self._end()
+            self._client.rotate()
+
+    def _check_cluster(self, cluster_id: int) -> None:
+        """Check 1. etcd's gRPC proxy sends some responses with the ID 0."""
+        self._cluster_id = self._cluster_id or cluster_id
+        if cluster_id not in (0, self._cluster_id):
+            self._fail_restored(f"the cluster ID changed from {self._cluster_id:x} to {cluster_id:x}")
+
+    async def _check_revision(self, call: Call) -> None:
+        """Check 2. Raises the error of the linearizable read if that fails."""
+        message = await call.receive()
+        if message is None:
+            raise ConnectionLost("a read ended without a response")
+        self._revision_call = None
+        revision = rpc.RangeResponse.FromString(message).header.revision
+        if revision < self._seen_revision:
+            self._fail_restored(f"the revision went back from {self._seen_revision} to {revision}")
+
+    def _check_replay(self, received: list[Event], through: int) -> None:
+        """Check 3, for a response that completes the stream up to the revision ``through``."""
+        if self._unrepeated is None:
+            return
+        repeated = {event.kv for event in received if event.kv.mod_revision < self.next_revision}
+        self._unrepeated -= repeated
+        unexpected = repeated - {event.kv for event in self._last_events}
+        if unexpected or (self._unrepeated and through >= self._replay_from):
+            self._fail_restored(f"the events before revision {self.next_revision} have changed")
+        if through >= self.next_revision - 1:
+            self._unrepeated = None
+
+    def _fail_restored(self, evidence: str) -> NoReturn:
+        self._end()
+        self._restored = evidence
+        raise ClusterRestored(evidence)
+
+    def _end(self) -> None:
+        for call in (self._call, self._status_call, self._revision_call):
+            if call is not None:
+                call.cancel()
+        self._call = self._status_call = self._revision_call = None
+        self._progress_at = inf
+
+    def _refused(self, answer: rpc.WatchResponse) -> None:
+        self._end()
+        if answer.compact_revision:
+            raise Compacted(answer.compact_revision)
+        raise WatchCancelled(answer.cancel_reason or "the server cancelled the watch")

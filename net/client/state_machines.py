@@ -1,0 +1,60 @@
+"""Calling the state machines that users have written: arguments as JSON, answers in the declared type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from inspect import signature
+from typing import Any, get_type_hints
+
+import msgspec
+
+from tercet.core.statemachine.declare import Method
+from tercet.core.wire.proto import machines_pb2 as rpc
+
+from .rpc.batcher import CALL
+from .rpc.client import Client
+
+__all__ = ["call_machine"]
+
+
+async def call_machine(
+    client: Client, method: Method[..., Any] | str, args: Sequence[Any], named: Mapping[str, Any]
+) -> Any:
+    """Call a method, given as such or as ``machine.method``; what it returned."""
+    if isinstance(method, Method):
+        if named:  # by name, then all of them; a call that cannot be is a TypeError here and now
+            named, args = _bound(method, args, named), ()
+        arguments = msgspec.json.encode(named or args).decode()
+        read = _reader(method.function)
+        if not method.is_query:
+            return read(await client.command(method.machine, method.name, arguments))
+        request = rpc.CallRequest(machine=method.machine, method=method.name, arguments=arguments)
+    elif isinstance(method, str) and "." in method:
+        name, _, name_of_method = method.partition(".")
+        if args and named:
+            raise TypeError(f"{method}: give either all arguments by name, or none")
+        read = msgspec.json.decode
+        arguments = msgspec.json.encode(named or args).decode()
+        request = rpc.CallRequest(machine=name, method=name_of_method, arguments=arguments)
+    else:
+        raise TypeError(f"need a command or query such as Counter.add, or its name, got {method!r}")
+    answer = await client.call(
+        CALL, request, rpc.CallResponse.FromString, repeatable=isinstance(method, Method)
+    )
+    return read(answer.result)
+
+
+def _bound(method: Method[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Mapping[str, Any]:
+    """All arguments by name; ``TypeError`` when the method does not take them."""
+    try:
+        found = signature(method.function).bind(None, *args, **named).arguments
+    except TypeError as problem:
+        raise TypeError(f"{method.function.__qualname__}: {problem}") from None
+    return dict(list(found.items())[1:])  # without self
+
+
+@cache
+def _reader(function: Callable[..., Any]) -> Callable[[str], Any]:
+    """What reads the result."""
+    return msgspec.json.Decoder(get_type_hints(function).get("return", Any)).decode

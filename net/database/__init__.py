@@ -1,1 +1,0 @@
-"""What an application holds of a cluster: keys as text or bytes, watches, leases and transactions."""

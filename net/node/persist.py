@@ -1,0 +1,103 @@
+"""Group commit: collect hard state and entries during one fsync, and write them as the next WAL record.
+
+The Raft task calls ``owe`` and ``after`` without waiting. A separate task writes one batch at a time, in a
+disk thread, so batches grow with the load and a hung disk never blocks the event loop.
+
+Invariant: a message passed to ``after`` is sent only when everything queued before it is durable. A
+follower's AppendEntries response and a granted vote are such messages (Raft paper, figure 2).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from tercet.core.raft.types import Entry, HardState, Message
+
+from .wakeup import Bed
+
+__all__ = ["Durable", "LogStorage", "Persister"]
+
+
+class LogStorage(Protocol):
+    """The part of ``net.storage.wal.Storage`` that the persister uses; raises when the disk fails."""
+
+    async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None: ...
+
+
+class Durable:
+    """One batch: the newest hard state, a contiguous run of entries, and the messages that wait for both.
+
+    ``term`` is the core's term when the last of it was owed.
+    """
+
+    __slots__ = ("entries", "hard_state", "messages", "term")
+
+    def __init__(self) -> None:
+        self.term = 0
+        self.hard_state: HardState | None = None
+        self.entries: list[Entry] = []
+        self.messages: list[Message] = []
+
+    def add_entries(self, entries: tuple[Entry, ...]) -> None:
+        """Append a run; one that starts at or before our last entry replaces the rest from there on."""
+        mine = self.entries
+        if mine and entries[0].index <= mine[-1].index:
+            del mine[max(0, entries[0].index - mine[0].index) :]
+        assert not mine or mine[-1].index + 1 == entries[0].index, "a gap in the entries to persist"
+        mine.extend(entries)
+
+
+class Persister:
+    """Orders WAL writes. Calls ``durable(batch)`` once per batch, in order, after its fsync has returned."""
+
+    def __init__(self, storage: LogStorage, durable: Callable[[Durable], None]) -> None:
+        self._storage = storage
+        self._durable = durable
+        self._next: Durable | None = None
+        self._bed = Bed()
+        #: The batch whose fsync has not returned yet; None: no write is in flight.
+        self.writing: Durable | None = None
+        #: While set nothing is written: the log is being replaced. What is owed waits.
+        self.held = False
+
+    @property
+    def idle(self) -> bool:
+        """Nothing is owed and nothing is being written."""
+        return self._next is None and self.writing is None
+
+    def owe(self, hard_state: HardState | None, entries: tuple[Entry, ...], term: int) -> None:
+        """Add to the next batch what must become durable; ``term`` is the core's present one."""
+        batch = self._next
+        if batch is None:
+            batch = self._next = Durable()
+        batch.term = term
+        if hard_state is not None:
+            batch.hard_state = hard_state
+        if entries:
+            batch.add_entries(entries)
+
+    def after(self, messages: tuple[Message, ...]) -> bool:
+        """Hold messages until all that was owed so far is durable; False: it already is, send them now."""
+        batch = self._next or self.writing
+        if batch is None:
+            return False
+        batch.messages.extend(messages)
+        return True
+
+    def start(self) -> None:
+        """Wake the writing task if there is something to write and it sleeps."""
+        if self._next is not None and not self.held:
+            self._bed.wake()
+
+    async def run(self) -> None:
+        """Write batches until cancelled; an error of the disk is raised and must stop the node."""
+        while True:
+            batch = self._next
+            if batch is None or self.held:
+                await self._bed.sleep()
+                continue
+            self._next, self.writing = None, batch
+            await self._storage.append(batch.hard_state, tuple(batch.entries))
+            self.writing = None
+            self._durable(batch)

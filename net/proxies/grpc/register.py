@@ -1,0 +1,92 @@
+"""Proxies that know each other: each keeps an entry in the cluster, and tells clients of all that have one.
+
+The entries are those of etcd's proxies, so both kinds can stand side by side: ``PREFIX/ADDRESS`` holds the
+address and a name, under a lease that its owner keeps alive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.recipes.registry import Registry
+from tercet.net.client.rpc.client import Client
+from tercet.net.world import World
+
+__all__ = ["Neighbours"]
+
+RETRY_SECONDS: Final = 1.0
+
+
+class _Entry(msgspec.Struct):
+    """What an entry holds, as etcd's ``clientv3/naming`` writes it."""
+
+    Op: int = 0
+    Addr: str = ""
+    Metadata: Any = ""  # JSON in a string: {"name":"HOST"}
+
+
+class _Metadata(msgspec.Struct):
+    name: str = ""
+
+
+class Neighbours:
+    """The proxies behind one prefix.
+
+    Args:
+        client: entered.
+        prefix: of their entries.
+        own: what clients are told of this proxy; it has one client URL.
+        ttl: seconds until the others forget a proxy that has died; >= 1.
+    """
+
+    def __init__(self, client: Client, prefix: bytes, own: rpc.Member, ttl: int) -> None:
+        self._client = client
+        self._registry = Registry(client, prefix)
+        self._own = own
+        self._ttl = ttl
+        self.members = [own]
+
+    async def run(self) -> None:
+        """Be one of them, and follow the others, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._again_and_again, self._stay)
+            nursery.start_soon(self._again_and_again, self._follow)
+
+    async def _again_and_again(self, work: Callable[[], Awaitable[None]]) -> None:
+        """A cluster that refuses is no reason to stop serving."""
+        world: World = self._client.world
+        while True:
+            try:
+                await work()
+            except TercetError as problem:
+                world.probe.log("warn", "failed to keep up with other proxies", error=str(problem))
+                await world.clock.sleep(RETRY_SECONDS)
+
+    async def _stay(self) -> None:
+        address = self._own.clientURLs[0]
+        name = msgspec.json.encode(_Metadata(self._own.name)).decode()
+        entry = msgspec.json.encode(_Entry(0, address, name))
+        async with self._registry.register(address, entry, ttl=self._ttl):
+            self._client.world.probe.log("info", "registered", address=address, ttl=self._ttl)
+            await trio.sleep_forever()
+
+    async def _follow(self) -> None:
+        async for entries in self._registry.changes():
+            members = [member for _, value in sorted(entries.items()) if (member := _read(value))]
+            self.members = members or [self._own]
+
+
+def _read(value: bytes) -> rpc.Member | None:
+    """The proxy of an entry; None when the entry is none of a proxy's."""
+    try:
+        entry = msgspec.json.decode(value, type=_Entry)
+        name = msgspec.json.decode(entry.Metadata or "{}", type=_Metadata).name
+    except (msgspec.MsgspecError, TypeError):
+        return None
+    return rpc.Member(name=name, clientURLs=[entry.Addr]) if entry.Addr else None

@@ -1,0 +1,162 @@
+"""What a proxy of API 2 does with a request: hands it to a member, and the member's answer back."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import h11
+import msgspec
+
+from tercet.net.config import MemberConfig
+from tercet.net.dial import read_url
+from tercet.net.server.http.cors import cors_headers
+from tercet.net.server.http.handlers import JSON, TEXT, Answer, Headers, LongAnswer, Request, plain_error
+from tercet.net.world import World
+
+from ..metrics import metrics_page
+from .endpoints import Endpoints
+from .upstream import Upstream, Upstreams
+
+__all__ = ["ProxySite"]
+
+#: A body whose length is known to be below is handed on in one piece.
+WHOLE_BYTES: Final = 256 * 1024
+#: Headers that belong to one connection, and those that are written anew.
+_OF_A_CONNECTION: Final = frozenset(
+    {"connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailers",
+     "transfer-encoding", "upgrade", "content-length", "date", "expect"}
+)  # fmt: skip
+#: What may be asked twice. Nobody recognises a repeated write.
+_HARMLESS: Final = ("GET", "HEAD", "OPTIONS")
+
+
+class ProxySite:
+    """The pages of a proxy (``net.server.http.handlers.Site``)."""
+
+    gateway: Final = None
+
+    def __init__(self, config: MemberConfig, endpoints: Endpoints, upstreams: Upstreams) -> None:
+        self.config = config
+        self._endpoints = endpoints
+        self._upstreams = upstreams
+
+    async def answer(self, world: World, request: Request) -> Answer:
+        """The response to a request."""
+        if request.path == "/metrics" and (page := await metrics_page(world)):
+            return page
+        if request.method == "OPTIONS" and self.config.proxy.mode == "on":
+            return Answer(200, self._cors(request))
+        if self.config.proxy.mode == "readonly" and request.method != "GET":
+            return Answer(501, [])
+        if request.path == "/v2/config/local/proxy":
+            return self._own_page(request)
+        return await self._forward(world, request)
+
+    def _own_page(self, request: Request) -> Answer:
+        cors = self._cors(request)
+        if request.method != "GET":
+            return plain_error(405, "Method Not Allowed", [*cors, ("Allow", "GET")])
+        body = msgspec.json.encode({"endpoints": self._endpoints.in_turn()})
+        return Answer(200, [*cors, TEXT], body + b"\n")
+
+    async def _forward(self, world: World, request: Request) -> Answer:
+        began = world.clock.monotonic()
+        method = request.method
+        world.probe.count("etcd_proxy_requests_total", method=method)
+        urls = self._endpoints.in_turn()
+        if not urls:
+            return self._drop(world, request, 503, "zero_endpoints", "zero endpoints currently available")
+        for url in urls:
+            asked = False
+            try:
+                upstream = await self._upstreams.take(url)
+                asked = True
+                answer = await self._ask(upstream, request)
+            except OSError as problem:
+                self._endpoints.failed(url)
+                world.probe.count(
+                    "etcd_proxy_dropped_total", method=method, proxying_error="failed_sending_request"
+                )
+                world.probe.log("warn", "failed to direct request", endpoint=url, error=str(problem))
+                if asked and method not in _HARMLESS:
+                    text = f"{url} did not answer: the request may have been done"
+                    return self._drop(world, request, 502, "failed_getting_response", text)
+                continue
+            world.probe.count("etcd_proxy_handled_total", method=method, code=str(answer.status))
+            elapsed = world.clock.monotonic() - began
+            world.probe.observe("etcd_proxy_handling_duration_seconds", elapsed, method=method)
+            return answer
+        text = f"unable to get response from {len(urls)} endpoint(s)"
+        return self._drop(world, request, 502, "failed_getting_response", text)
+
+    def _drop(self, world: World, request: Request, status: int, reason: str, text: str) -> Answer:
+        world.probe.count("etcd_proxy_dropped_total", method=request.method, proxying_error=reason)
+        body = msgspec.json.encode({"message": f"httpproxy: {text}"})
+        return Answer(status, [*self._cors(request), JSON], body)
+
+    def _cors(self, request: Request) -> Headers:
+        return cors_headers(self.config.cors, request.headers.get("origin", ""))
+
+    async def _ask(self, upstream: Upstream, request: Request) -> Answer:
+        """The member's answer. Raises ``OSError``: there is none, and the connection is closed."""
+        try:
+            headers = _outward(request, upstream)
+            head = await upstream.ask(request.method, request.target, headers, request.body)
+            headers = _homeward(head)
+            length = _length(head)
+            if request.method == "HEAD" or not 0 <= length <= WHOLE_BYTES:
+                return self._long_answer(upstream, head.status_code, headers)
+            parts = []
+            while piece := await upstream.receive():
+                parts.append(piece)
+        except BaseException:
+            upstream.close()
+            raise
+        self._upstreams.give_back(upstream)
+        return Answer(head.status_code, headers, b"".join(parts))
+
+    def _long_answer(self, upstream: Upstream, status: int, headers: Headers) -> Answer:
+        """An answer that comes bit by bit, however late: a watch, or a large directory."""
+        whole = False
+
+        async def produce(write: Callable[[bytes], Awaitable[None]]) -> None:
+            nonlocal whole
+            while piece := await upstream.receive():
+                await write(piece)
+            whole = True
+
+        def end() -> None:
+            if whole:
+                self._upstreams.give_back(upstream)
+            else:
+                upstream.close()
+
+        return LongAnswer(status, headers, produce, end)
+
+
+def _outward(request: Request, upstream: Upstream) -> Headers:
+    """The headers of a request as the member gets them."""
+    kept = [(name, value) for name, value in request.headers.items() if name not in _OF_A_CONNECTION]
+    if "host" not in request.headers:  # HTTP/1.0 does without, and the member is asked by HTTP/1.1
+        kept.append(("Host", read_url(upstream.url).authority))
+    client = request.remote.rpartition(":")[0].strip("[]")
+    before = request.headers.get("x-forwarded-for")
+    kept = [pair for pair in kept if pair[0] != "x-forwarded-for"]
+    kept.append(("X-Forwarded-For", f"{before}, {client}" if before else client))
+    if request.body or request.method not in _HARMLESS:
+        kept.append(("Content-Length", str(len(request.body))))
+    return kept
+
+
+def _homeward(head: h11.Response) -> Headers:
+    """The headers of an answer as the client gets them."""
+    pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in head.headers.raw_items()]
+    return [pair for pair in pairs if pair[0].lower() not in _OF_A_CONNECTION]
+
+
+def _length(head: h11.Response) -> int:
+    """Of the body, in bytes; -1: nobody knows yet."""
+    if head.status_code in (204, 304):
+        return 0
+    return int(dict(head.headers).get(b"content-length", b"-1"))

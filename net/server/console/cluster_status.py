@@ -1,0 +1,145 @@
+"""How the members are, in one value: what each says of itself, and what the cluster still bears.
+
+Every member answers ``OVERVIEW`` calls of the others, whether it serves a console or not, so that a page
+needs to reach one member only. The answers are gathered at most once a second, however many pages look.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from tercet.core.rpc_errors import RpcError
+from tercet.net.config import MemberConfig
+from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES
+from tercet.net.world import World
+
+from .fault_tolerance import outlook
+
+__all__ = ["OVERVIEW", "ClusterView", "MemberState", "MemberView", "Overview", "own_state"]
+
+#: The method under which members ask each other.
+OVERVIEW: Final = "console/overview"
+FRESH_SECONDS: Final = 0.9
+PATIENCE_SECONDS: Final = 1.0  # a member that takes longer is shown as silent
+
+
+class MemberState(msgspec.Struct, omit_defaults=True):
+    """What a member says of itself. Sizes are bytes."""
+
+    version: str = ""
+    term: int = 0
+    leader: str = ""  # id in hexadecimal; "": it knows none
+    commit: int = 0
+    applied: int = 0
+    revision: int = 0
+    db_size: int = 0
+    db_in_use: int = 0
+    quota: int = 0  # 0: none
+    matches: dict[str, int] = {}  # of a leader: the last log index that each member is known to hold
+
+
+class MemberView(msgspec.Struct):
+    """A member as the page shows it; ``state`` is None when it does not answer."""
+
+    id: str
+    name: str
+    peer_urls: Sequence[str]
+    client_urls: Sequence[str]
+    learner: bool
+    alarms: list[str]
+    state: MemberState | None
+
+
+class ClusterView(msgspec.Struct):
+    """The cluster as one member sees it."""
+
+    cluster: str
+    asked: str  # the member that answers
+    leader: str
+    term: int
+    auth: bool  # requests need a login
+    bears: int  # how many more members may be lost; -1: the cluster stands still
+    outlook: str  # the same as a sentence
+    members: list[MemberView]
+
+
+def own_state(node: Any, config: MemberConfig) -> MemberState:
+    """What this member says of itself."""
+    size, in_use = node.database_size()
+    quota = config.quota_backend_bytes or DEFAULT_QUOTA_BYTES
+    matches = {}
+    if node.is_leader:
+        matches = {f"{one.id:x}": node.match_index(one.id) or 0 for one in node.members()}
+    return MemberState(
+        version=config.reported_version, term=node.term,
+        leader=f"{node.leader_id:x}" if node.leader_id else "",
+        commit=node.commit_index, applied=node.applied_index, revision=node.machine.revision,
+        db_size=size, db_in_use=in_use, quota=max(0, quota), matches=matches,
+    )  # fmt: skip
+
+
+class Overview:
+    """Gathers what all members say. To be made once per node: the answer to the others is registered."""
+
+    def __init__(self, node: Any, config: MemberConfig) -> None:
+        self._node = node
+        self._config = config
+        self._found = b""
+        self._until = 0.0
+        self._lock = trio.Lock()
+        node.calls[OVERVIEW] = self._answer
+
+    async def _answer(self, _: bytes) -> bytes:
+        await trio.lowlevel.checkpoint()
+        return msgspec.json.encode(own_state(self._node, self._config))
+
+    async def gather(self, world: World) -> bytes:
+        """The JSON of a ``ClusterView``, not older than a second."""
+        async with self._lock:  # who comes meanwhile gets the same answer
+            if world.clock.monotonic() >= self._until:
+                view = await self._ask_everybody(world)
+                self._found = msgspec.json.encode(view)
+                self._until = world.clock.monotonic() + FRESH_SECONDS
+            return self._found
+
+    async def _ask_everybody(self, world: World) -> ClusterView:
+        node = self._node
+        members = sorted(node.members(), key=lambda one: (not one.name, one.name, one.id))
+        states: dict[int, MemberState | None] = {}
+        async with trio.open_nursery() as nursery:
+            for member in members:
+                nursery.start_soon(partial(self._ask, world, member.id, states))
+        own = states.get(node.member_id) or own_state(node, self._config)
+        voters = [member.id for member in members if not member.is_learner]
+        answering = sum(states[one] is not None for one in voters)
+        alarms = [alarm.name for alarm in node.alarms]
+        bears, sentence = outlook(len(voters), answering, bool(own.leader), alarms)
+        return ClusterView(
+            cluster=f"{node.cluster_id:x}", asked=f"{node.member_id:x}", leader=own.leader, term=own.term,
+            auth=node.machine.auth.enabled, bears=bears, outlook=sentence,
+            members=[
+                MemberView(
+                    id=f"{one.id:x}", name=one.name, peer_urls=one.peer_urls, client_urls=one.client_urls,
+                    learner=one.is_learner, state=states[one.id],
+                    alarms=[alarm.name for alarm in node.alarms if alarm.member == one.id],
+                )
+                for one in members
+            ],
+        )  # fmt: skip
+
+    async def _ask(self, world: World, member_id: int, states: dict[int, MemberState | None]) -> None:
+        states[member_id] = None
+        if member_id == self._node.member_id:
+            states[member_id] = own_state(self._node, self._config)
+            return
+        with world.clock.timeout(PATIENCE_SECONDS):
+            try:
+                answer = await self._node.call_member(member_id, OVERVIEW, b"", PATIENCE_SECONDS)
+                states[member_id] = msgspec.json.decode(answer, type=MemberState)
+            except (RpcError, msgspec.DecodeError):
+                return

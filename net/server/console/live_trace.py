@@ -1,0 +1,151 @@
+"""What all members did within the last minutes, as one trace: their recordings, fetched and put in order.
+
+A recording is asked for only when it has grown. That of a member which has stopped is kept as long as
+somebody looks, since its end is what people want to see.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final, Protocol
+
+import msgspec
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.raft.types import Message, Receive
+from tercet.core.rpc_errors import RpcError
+from tercet.core.trace import Header, Note, Record, Step, Trace
+from tercet.net.telemetry.flight_recorder import STEPS_MAX, Recorder, is_beat
+from tercet.net.world import World
+
+__all__ = ["RECORDING", "Player", "Recording", "Recordings"]
+
+#: The method under which members ask each other.
+RECORDING: Final = "console/recording"
+PATIENCE_SECONDS: Final = 2.0
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Player(Protocol):
+    """Shows traces; it lives on a floor above this one, and whoever starts the member brings it."""
+
+    def page(self, trace: Trace) -> bytes:
+        """A whole page, in UTF-8."""
+
+    def view(self, trace: Trace) -> bytes:
+        """What a page that is open needs to show a later trace, as JSON."""
+
+
+class Recording(msgspec.Struct):
+    """A member's answer. ``now_ns`` is its clock; ``steps`` is None when nothing was added."""
+
+    now_ns: int
+    count: int
+    steps: list[Step] | None
+
+
+class _Known:
+    """What is known of one member."""
+
+    def __init__(self) -> None:
+        self.count = -1
+        self.steps: list[Step] = []
+        self.silent_since: int | None = None
+
+    def take(self, found: Recording, asked_ns: int, now_ns: int) -> None:
+        """Add a recording, its times set to our clock where the two differ by more than the way took."""
+        self.silent_since = None
+        if found.steps is None:
+            return
+        apart = found.now_ns - (asked_ns + now_ns) // 2
+        if abs(apart) <= now_ns - asked_ns:
+            apart = 0
+        fresh = [msgspec.structs.replace(step, time_ns=step.time_ns - apart) for step in found.steps]
+        old = [step for step in self.steps if not fresh or step.time_ns < fresh[0].time_ns]
+        self.steps = [*old, *fresh][-STEPS_MAX:]
+        self.count = found.count
+
+
+class Recordings:
+    """The recordings of all members. To be made once per node: the answer to the others is registered."""
+
+    def __init__(self, world: World, node: Any) -> None:
+        self._world = world
+        self._node = node
+        self._known: dict[int, _Known] = {}
+        node.calls[RECORDING] = self._answer
+
+    async def _answer(self, payload: bytes) -> bytes:
+        await trio.lowlevel.checkpoint()
+        recorder: Recorder | None = self._node.recorder
+        if recorder is None:
+            raise rpc_errors.unimplemented("tercet.Peer", RECORDING)
+        steps = recorder.steps() if recorder.count != int(payload) else None
+        return _encode(Recording(self._now_ns(), recorder.count, steps))
+
+    def _now_ns(self) -> int:
+        return int(self._world.clock.wall() * 1e9)
+
+    async def gather(self) -> tuple[str, Trace]:
+        """A mark that changes with the trace, and the trace."""
+        members = self._node.members()
+        async with trio.open_nursery() as nursery:
+            for member in members:
+                known = self._known.setdefault(member.id, _Known())
+                nursery.start_soon(partial(self._ask, member.id, known))
+        here = {member.id for member in members}
+        self._known = {member: known for member, known in self._known.items() if member in here}
+        names = tuple((member.id, member.name or f"{member.id:x}") for member in members)
+        mark = "-".join(f"{known.count}{'x' * bool(known.silent_since)}" for known in self._known.values())
+        return mark, Trace(Header(program="tercet", members=names), self._records(dict(names)), False)
+
+    async def _ask(self, member_id: int, known: _Known) -> None:
+        asked, payload = self._now_ns(), b"%d" % known.count
+        try:
+            if member_id == self._node.member_id:
+                answer = await self._answer(payload)
+            else:
+                answer = await self._node.call_member(member_id, RECORDING, payload, PATIENCE_SECONDS)
+            known.take(msgspec.msgpack.decode(answer, type=Recording), asked, self._now_ns())
+        except (RpcError, msgspec.DecodeError):
+            known.silent_since = known.silent_since or asked
+
+    def _records(self, names: dict[int, str]) -> tuple[Record, ...]:
+        steps = [step for known in self._known.values() for step in known.steps]
+        began = [
+            min((step.time_ns for step in known.steps if is_beat(step.event, step.effects)), default=0)
+            for known in self._known.values()
+            if known.silent_since is None
+        ]
+        since = max(began, default=0)
+        steps = [one for one in steps if one.time_ns >= since or not is_beat(one.event, one.effects)]
+        records: list[Record] = list(_without_strays(steps, self._silent()))
+        for member, known in self._known.items():
+            if known.silent_since is not None:
+                records.append(Note(member, known.silent_since, "crash", f"{names[member]} does not answer"))
+        return tuple(sorted(records, key=lambda record: record.time_ns))
+
+    def _silent(self) -> set[int]:
+        return {member for member, known in self._known.items() if known.silent_since is not None}
+
+
+def _without_strays(steps: list[Step], silent: set[int]) -> list[Step]:
+    """Steps without the messages whose arrival was not recorded: they were not lost, we do not know."""
+    arrived = {_encode(step.event.message) for step in steps if isinstance(step.event, Receive)}
+
+    def known(messages: tuple[Message, ...]) -> tuple[Message, ...]:
+        return tuple(one for one in messages if one.to in silent or _encode(one) in arrived)
+
+    return [
+        msgspec.structs.replace(
+            step,
+            effects=msgspec.structs.replace(
+                step.effects,
+                send=known(step.effects.send),
+                send_after_persist=known(step.effects.send_after_persist),
+            ),
+        )
+        for step in steps
+    ]

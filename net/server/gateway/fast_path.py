@@ -1,0 +1,64 @@
+"""Calls of the JSON gateway on the short way of HTTP/1.1: most clients of it send nothing else.
+
+What fails before its handler has done anything is left to the long way, which finds the same and words it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from tercet.core.rpc_errors import RpcError
+
+from ..http.fast_path import Reply, ShortPages, ShortRequest
+from ..loopback_call import HeardCall
+from .errors import HTTP_STATUS, GatewayFailure, error_body
+from .gateway import Gateway, first_message, in_one_piece, in_pieces
+
+__all__ = ["JsonPages"]
+
+_JSON: Final = b"Content-Type: application/json\r\n"
+_ANSWER: Final = _JSON + b"Grpc-Metadata-Content-Type: application/grpc\r\n"
+_FAILURE: Final = _JSON + b"Trailer: Grpc-Trailer-Content-Type\r\n"
+_TRAILERS: Final = b"Grpc-Trailer-Content-Type: application/grpc\r\n"
+
+
+class JsonPages:
+    """The plain methods of a gateway. ``others``: whom to ask for every other page."""
+
+    def __init__(self, gateway: Gateway, others: ShortPages | None) -> None:
+        self._gateway = gateway
+        self._others = others
+
+    def take(self, request: ShortRequest, reply: Reply) -> bool:
+        """As in ``ShortPages``."""
+        if not request.target.startswith(b"/v3"):
+            return self._others is not None and self._others.take(request, reply)
+        found = self._gateway.plain(request.target.decode("latin-1"))
+        if found is None or request.method != b"POST":
+            return False
+        method, handler = found
+        metadata, reply_in_pieces = request.metadata, request.reply_in_pieces  # without this request's body
+
+        def heard(call: HeardCall) -> None:
+            if call.error is not None:
+                body = error_body(int(call.error.code), call.error.message)
+                reply(HTTP_STATUS.get(int(call.error.code), 500), _FAILURE, body, _TRAILERS)
+                return
+            text = in_one_piece(method, call.parts)
+            if text is not None:
+                reply(200, _ANSWER, text)
+            else:
+                reply_in_pieces(_ANSWER, partial(in_pieces, method, call.parts))
+
+        def answer(body: bytes) -> bool:
+            try:
+                handler(HeardCall(first_message(method, body), metadata, heard))
+            except (GatewayFailure, RpcError, DecodeError):
+                return False
+            return True
+
+        request.again = answer
+        return answer(request.body)

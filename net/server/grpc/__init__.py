@@ -1,0 +1,1 @@
+"""The gRPC transport of the client listener: connections, output flushing and metrics."""

@@ -1,0 +1,462 @@
+"""HTTP/1.1 on the client and the peer port: the way to the pages (``http_pages``) and to the JSON gateway.
+
+One connection is one ``h11`` state machine. Requests are served one after the other, keep-alive as the
+client wants it; heads and bodies are bounded, a silent client is let go, and nothing that arrives can do
+more than end its own connection.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from email.utils import formatdate
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final
+
+import h11
+import trio
+
+from tercet.core.rpc_errors import NOT_READY
+from tercet.net.config import MemberConfig
+from tercet.net.world import Connection, World
+
+from ..call import Methods
+from ..gateway.errors import HTTP_STATUS, GatewayFailure, error_body, stream_error_body
+from ..gateway.fast_path import JsonPages
+from ..gateway.gateway import Gateway
+from ..handler_errors import Http1Handler, sparing_the_member
+from ..loopback_call import metadata_of
+from ..startup_gate import GatedPages, StartupGate
+from .clean_path import redirect
+from .cors import allowed_host, allowed_origin, cors_headers, host_name, host_refusal
+from .fast_path import BUFFER_BYTES, SENT_BYTES, ShortPages, ShortWay
+from .handlers import (
+    CHUNKED,
+    JSON,
+    Answer,
+    Headers,
+    LongAnswer,
+    Pages,
+    Produce,
+    Request,
+    ScrapePages,
+    Site,
+    V2Pages,
+    plain_error,
+)
+from .websocket import WebSocket, accepting_headers, asks_for_web_socket, with_token
+
+__all__ = [
+    "BODY_BYTES_MAX",
+    "HEAD_BYTES_MAX",
+    "IDLE_SECONDS",
+    "make_http1_handler",
+    "make_metrics_handler",
+    "make_site_handler",
+    "only_http",
+]
+
+HEAD_BYTES_MAX: Final = 64 * 1024
+BODY_BYTES_MAX: Final = 4 * 1024 * 1024  # a request of 1.5 MiB in base64, and room
+#: How long a client may take to send a request or to read on, or leave the connection unused.
+IDLE_SECONDS: Final = 120.0
+READ_BYTES: Final = 64 * 1024
+
+_FROM_GRPC: Final = ("Grpc-Metadata-Content-Type", "application/grpc")
+
+
+def make_http1_handler(
+    node: Any,
+    config: MemberConfig,
+    methods: Methods | None,
+    v2: V2Pages | None = None,
+    gate: StartupGate | None = None,
+) -> Http1Handler:
+    """Make the handler of connections that speak HTTP/1.1.
+
+    Args:
+        node: the member's ``net.node.node.Node``.
+        config: for the version it reports.
+        methods: the services behind the gateway; None makes the handler of the peer port, which tells
+            only the version and the members.
+        v2: the pages of API 2; None: there are none.
+        gate: holds requests for client data while it is closed; None: no request is held.
+    """
+    pages = Pages(node, config, methods, v2, gate)
+    short: ShortPages | None = v2
+    if pages.gateway is not None and config.enable_grpc_gateway:
+        short = JsonPages(pages.gateway, v2)
+    if short is not None and gate is not None:
+        short = GatedPages(gate, short)
+    return make_site_handler(pages, short, gate)
+
+
+def make_metrics_handler(node: Any, config: MemberConfig, gate: StartupGate | None = None) -> Http1Handler:
+    """As ``make_http1_handler``, for an address that tells nothing but metrics and health."""
+    return make_site_handler(ScrapePages(node, config, None, gate=gate))
+
+
+def make_site_handler(
+    site: Site, short_pages: ShortPages | None = None, gate: StartupGate | None = None
+) -> Http1Handler:
+    """The handler of connections that ask for the pages of a site; see ``sparing_the_member``.
+
+    Args:
+        short_pages: what can be asked on the short way; None: everything takes the long one.
+        gate: a request on the general path waits for it, and gets 503 if it stays closed; None: no waiting.
+    """
+
+    async def handler(world: World, connection: Connection, first_bytes: bytes) -> None:
+        if short_pages is None:
+            await _Exchange(world, connection, site, gate).serve(first_bytes)
+            return
+        config = site.config
+
+        def allowed(host: str) -> bool:  # asked when hands were shaken
+            return getattr(connection, "secure", False) or allowed_host(config.host_whitelist, host)
+
+        headers = "".join(f"{name}: {value}\r\n" for name, value in cors_headers(config.cors, ""))
+        short = ShortWay(world, connection, short_pages, allowed, headers.encode())
+        data: bytes | None = first_bytes
+        while data is not None:
+            data = await short.serve(data)
+            if data is not None:
+                data = await _Exchange(world, connection, site, gate).serve(data, once=True)
+
+    return sparing_the_member(handler)
+
+
+def only_http(world: World, handler: Http1Handler) -> Callable[[Connection], Awaitable[None]]:
+    """How to serve connections to an address where nothing but HTTP is spoken."""
+
+    async def serve(connection: Connection) -> None:
+        await handler(world, connection, b"")
+
+    return serve
+
+
+class _Exchange:
+    """One connection."""
+
+    def __init__(self, world: World, connection: Connection, pages: Site, gate: StartupGate | None) -> None:
+        self._world = world
+        self._connection = connection
+        self._pages = pages
+        self._gate = gate
+        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
+        self._left = False  # a stream broke off, most often since the client has ended its side
+        self._method = ""  # of the request under way; "" before its head is known
+        self._origin = ""  # the page it comes from; "" when it comes from none
+
+    async def serve(self, first_bytes: bytes, *, once: bool = False) -> bytes | None:
+        """Serve requests until either side ends the connection: None.
+
+        ``once``: only the next one; the bytes that came after it, if the connection goes on.
+        """
+        try:
+            if first_bytes:
+                self._http.receive_data(first_bytes)
+            while await self._one_request():
+                if once and not self._http.trailing_data[1]:
+                    return self._http.trailing_data[0]
+                self._http.start_next_cycle()
+        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+            pass  # the client has gone
+        except h11.LocalProtocolError as problem:  # our own answer: wrong, but no reason to stop the member
+            self._world.probe.log(
+                "error", "cannot answer an HTTP request", remote=self._connection.remote, error=str(problem)
+            )
+        return None
+
+    async def _one_request(self) -> bool:
+        """Serve one request; whether the connection may be used again."""
+        self._method = ""
+        try:
+            with self._world.clock.timeout(IDLE_SECONDS) as patience:
+                request = await self._receive_request()
+            if patience.cancelled_caught or request is None:
+                return False
+            await self._respond(request)
+        except h11.RemoteProtocolError as problem:
+            text = f"400 Bad Request: {_reason(problem)}"
+            await self._refuse(plain_error(problem.error_status_hint or 400, text))
+        except Answer as answer:
+            await self._refuse(answer)
+        return self._http.our_state is h11.DONE and self._http.their_state is h11.DONE
+
+    async def _receive_request(self) -> Request | None:
+        event = await self._next_event()
+        if not isinstance(event, h11.Request):
+            return None
+        request = Request(event, self._connection.remote)
+        self._method = request.method
+        self._origin = request.headers.get("origin", "")
+        if self._http.they_are_waiting_for_100_continue:
+            await self._send(h11.InformationalResponse(status_code=100, headers=[]))
+        parts: list[bytes] = []
+        size = 0
+        while True:
+            event = await self._next_event()
+            if isinstance(event, h11.Data):
+                size += len(event.data)
+                if size > BODY_BYTES_MAX:
+                    raise plain_error(413, "http: request body too large", [("Connection", "close")])
+                parts.append(bytes(event.data))
+            elif isinstance(event, h11.EndOfMessage):
+                request.body = b"".join(parts)
+                return request
+            else:
+                return None
+
+    async def _next_event(self) -> Any:
+        while True:
+            event = self._http.next_event()
+            if event is not h11.NEED_DATA:
+                return event
+            self._http.receive_data(await self._connection.receive(READ_BYTES))
+
+    async def _respond(self, request: Request) -> None:
+        gateway = self._pages.gateway
+        self._admit(request)
+        if request.method == "CONNECT":  # a 200 would turn the connection into a tunnel
+            raise plain_error(405, "Method Not Allowed")
+        moved = redirect(request) if request.method != "OPTIONS" else None
+        if moved is not None:
+            raise moved
+        if self._gate is not None and not await self._gate.admit(request.path):
+            raise Answer(503, [JSON], error_body(int(NOT_READY.code), NOT_READY.message))
+        served = gateway is not None and self._pages.config.enable_grpc_gateway
+        if gateway is None or not (served and gateway.owns(request.path)) or request.method == "OPTIONS":
+            answer = await self._pages.answer(self._world, request)
+            if isinstance(answer, LongAnswer):
+                await self._send_bit_by_bit(answer)
+            else:
+                await self._send_whole(answer, request)
+        elif not gateway.knows(request.path):
+            raise plain_error(404, "Not Found")
+        elif gateway.is_stream(request.path) and asks_for_web_socket(request.method, request.headers):
+            await self._converse(gateway, request)
+        elif request.method != "POST":
+            raise plain_error(405, "Method Not Allowed")
+        elif gateway.is_stream(request.path):
+            await self._stream(gateway, request)
+        else:
+            await self._call(gateway, request)
+
+    def _admit(self, request: Request) -> None:
+        """Raise 403 for a foreign Origin, 421 for a plaintext request with a Host that is not listed.
+
+        The fast path never takes a request with an Origin header, so all of them arrive here.
+        """
+        config, host = self._pages.config, request.headers.get("host", "")
+        if config.reject_cross_origin:
+            if not allowed_origin(config.cors, self._origin, host):
+                raise plain_error(403, f"cross-origin request rejected: add {self._origin!r} to --cors")
+        elif self._pages.gateway is None:  # etcd checks the Host on client ports only
+            return
+        if not getattr(self._connection, "secure", False) and not allowed_host(config.host_whitelist, host):
+            self._world.probe.log(
+                "warn", "rejecting HTTP request to prevent DNS rebinding attacks", host=host_name(host)
+            )
+            raise plain_error(421, host_refusal(host))
+
+    async def _call(self, gateway: Gateway, request: Request) -> None:
+        answer = gateway.call(request.path, request.body, metadata_of(request.headers))
+        try:
+            body = await (self._unless_gone(answer) if gateway.may_wait(request.path) else answer)
+        except GatewayFailure as failure:
+            await self._fail(failure, request)
+            return
+        if body is None:
+            return
+        if len(body) == 1 and len(body[0]) <= BUFFER_BYTES:
+            await self._send_whole(Answer(200, [JSON, _FROM_GRPC], body[0]), request)
+            return
+        await self._send(self._response(200, [JSON, _FROM_GRPC, CHUNKED]))
+        for piece in body:
+            await self._send(h11.Data(data=piece))
+        await self._send(h11.EndOfMessage())
+
+    async def _unless_gone(self, answer: Awaitable[list[bytes]]) -> list[bytes] | None:
+        """Wait for an answer that may take long; None when the client ends its side first."""
+        body: list[bytes] | None = None
+        failure: GatewayFailure | None = None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_for_the_end, nursery.cancel_scope)
+            try:
+                body = await answer
+            except GatewayFailure as problem:
+                failure = problem  # raised below: inside the nursery it would become a group
+            nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+        return body
+
+    async def _fail(self, failure: GatewayFailure, request: Request) -> None:
+        status = HTTP_STATUS.get(failure.code, 500)
+        if failure.streaming and (self._http.their_http_version or b"") >= b"1.1":
+            await self._send(self._response(status, [JSON, CHUNKED]))
+            await self._send(h11.Data(data=stream_error_body(failure.code, failure.message)))
+            await self._send(h11.EndOfMessage())
+            return
+        body = error_body(failure.code, failure.message)
+        if not failure.from_service or (self._http.their_http_version or b"") < b"1.1":
+            await self._send_whole(Answer(status, [JSON], body), request)
+            return
+        # The gateway announces a trailer here, which makes the body chunked.
+        headers = [JSON, ("Trailer", "Grpc-Trailer-Content-Type"), CHUNKED]
+        await self._send(self._response(status, headers))
+        await self._send(h11.Data(data=body))
+        await self._send(h11.EndOfMessage(headers=[("Grpc-Trailer-Content-Type", "application/grpc")]))
+
+    async def _stream(self, gateway: Gateway, request: Request) -> None:
+        """A stream of lines; it ends when the service or the client does."""
+        produce = partial(
+            gateway.stream, request.path, request.body, metadata_of(request.headers), request.remote
+        )
+        failure = await self._while_there(produce, self._response(200, [JSON, _FROM_GRPC, CHUNKED]))
+        if self._left:
+            return  # perhaps in the middle of a line: whatever followed could not be read
+        if failure is not None and self._http.our_state is h11.SEND_RESPONSE:
+            await self._fail(failure, request)
+        elif self._http.our_state is h11.SEND_BODY:
+            await self._send(h11.EndOfMessage())
+
+    async def _converse(self, gateway: Gateway, request: Request) -> None:
+        """A stream through a WebSocket; the connection ends with it."""
+        config = self._pages.config  # with reject_cross_origin, _admit has checked the origin
+        if self._origin and not config.reject_cross_origin and not cors_headers(config.cors, self._origin):
+            raise plain_error(403, "Forbidden")
+        headers = accepting_headers(request.headers)
+        await self._send(h11.InformationalResponse(status_code=101, headers=headers))
+        socket = WebSocket(self._connection, self._http.trailing_data[0])
+
+        async def receive() -> bytes | None:
+            message = None
+            with suppress(OSError, trio.ClosedResourceError):
+                message = await socket.receive()
+            if message is None:
+                scope.cancel()  # who closes a WebSocket listens no more
+            return message
+
+        async def write(line: bytes) -> None:
+            try:
+                await socket.send(line.decode().rstrip("\n"))
+            except (OSError, trio.ClosedResourceError):  # not raised through the service: see _while_there
+                scope.cancel()
+                await trio.lowlevel.checkpoint()
+
+        metadata = metadata_of(with_token(request.headers))
+        with trio.CancelScope() as scope:
+            try:
+                await gateway.converse(request.path, metadata, request.remote, receive, write)
+            except GatewayFailure as failure:
+                await write(stream_error_body(failure.code, failure.message))
+            await socket.close()
+
+    async def _send_bit_by_bit(self, answer: LongAnswer) -> None:
+        """The head at once, the body as it comes."""
+        head = self._response(answer.status, [*answer.headers, CHUNKED])
+        try:
+            await self._send(head)
+            await self._while_there(answer.produce, head)
+        finally:
+            answer.end()
+        if not self._left:
+            await self._send(h11.EndOfMessage())
+
+    async def _while_there(self, produce: Produce, head: h11.Response) -> GatewayFailure | None:
+        """Have a body produced until it ends or the client leaves; the failure that ended it, if any.
+
+        The head goes before the first piece, if it has not been sent.
+        """
+
+        async def write(piece: bytes) -> None:
+            try:
+                if self._http.our_state is h11.SEND_RESPONSE:
+                    await self._send(head)
+                await self._send(h11.Data(data=piece))
+            except (OSError, trio.ClosedResourceError):
+                # Not raised through the service: out of a nursery of its own it would come as a group.
+                self._left = True
+                nursery.cancel_scope.cancel()
+                await trio.lowlevel.checkpoint()
+
+        failure: GatewayFailure | None = None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_for_the_end, nursery.cancel_scope)
+            try:
+                await produce(write)
+            except GatewayFailure as problem:
+                failure = problem
+            except OSError:  # the body breaks off: to end it properly would make it look whole
+                self._left = True
+            nursery.cancel_scope.cancel()
+        return failure
+
+    async def _watch_for_the_end(self, scope: trio.CancelScope) -> None:
+        """Cancel the stream when the client ends its side; early bytes of a next request are kept."""
+        early = 0
+        try:
+            while early <= HEAD_BYTES_MAX:
+                data = await self._connection.receive(READ_BYTES)
+                self._http.receive_data(data)
+                if not data:
+                    break
+                early += len(data)
+        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+            pass
+        self._left = True
+        scope.cancel()
+
+    async def _send_whole(self, answer: Answer, request: Request) -> None:
+        headers = answer.headers
+        if answer.status != 204 and CHUNKED not in headers:
+            headers = [*headers, ("Content-Length", str(len(answer.body)))]
+        data = self._http.send(self._response(answer.status, headers)) or b""
+        if answer.body and request.method != "HEAD":
+            data += self._http.send(h11.Data(data=answer.body)) or b""
+        if request.method == "HEAD" and answer.body:
+            self._http.send(h11.EndOfMessage())
+        else:
+            data += self._http.send(h11.EndOfMessage()) or b""
+        await self._send_parts(data)
+
+    async def _refuse(self, answer: Answer) -> None:
+        """Answer a request that is not served; the connection ends when its body was not read."""
+        if self._http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
+            return
+        headers = [*answer.headers, ("Content-Length", str(len(answer.body)))]
+        if self._http.their_state is not h11.DONE and ("Connection", "close") not in headers:
+            headers.append(("Connection", "close"))
+        await self._send(self._response(answer.status, headers))
+        if self._method != "HEAD":
+            await self._send(h11.Data(data=answer.body))
+        await self._send(h11.EndOfMessage())
+
+    async def _send(self, event: Any) -> None:
+        await self._send_parts(self._http.send(event) or b"")
+
+    async def _send_parts(self, data: bytes) -> None:
+        """Send to a client that reads. ``OSError``: it has gone, or takes none of the answer that we hold."""
+        for start in range(0, len(data), SENT_BYTES):
+            with self._world.clock.timeout(IDLE_SECONDS) as patience:
+                await self._connection.send_all(data[start : start + SENT_BYTES])
+            if patience.cancelled_caught:
+                raise TimeoutError("the client does not read")
+
+    def _response(self, status: int, headers: Headers) -> h11.Response:
+        cors: Headers = []
+        if self._pages.gateway is not None:
+            cors = cors_headers(self._pages.config.cors, self._origin)
+        date = ("Date", formatdate(self._world.clock.wall(), usegmt=True))
+        return h11.Response(
+            status_code=status, headers=[*cors, *headers, date], reason=HTTPStatus(status).phrase.encode()
+        )
+
+
+def _reason(problem: h11.RemoteProtocolError) -> str:
+    """What is wrong with a request, without the bytes themselves: there may be a token among them."""
+    return re.split(r"[:(]| b'", str(problem), maxsplit=1)[0].strip()

@@ -1,0 +1,370 @@
+"""The short way of HTTP/1.1: a small request that is there in one piece, answered with one write.
+
+Scripts and services send the same few headers again and again, so a block of headers is read once for each
+connection and then recognised by its bytes; no parser runs, and no task waits for an answer. So is a whole
+head, request line and all, if its page says how to answer the next one (``ShortRequest.again``). Whatever is
+out of the ordinary (another version, a body in chunks, a header that asks for something, a page that is not
+served here) is left to the long way, ``http``, request by request.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from email.utils import formatdate
+from http import HTTPStatus
+from typing import Final, Protocol, TypeAlias
+
+import trio
+
+from tercet.net.world import Connection, World
+
+from ..loopback_call import metadata_of
+
+__all__ = [
+    "BUFFER_BYTES", "SENT_BYTES", "Keep", "Promise", "Reply", "ShortPages", "ShortRequest", "ShortWay",
+]  # fmt: skip
+
+#: Larger requests take the long way.
+REQUEST_BYTES_MAX: Final = 64 * 1024
+#: How long a client may leave its connection unused, at least; at most half as long again.
+IDLE_SECONDS: Final = 120.0
+_HEADS_KEPT: Final = 32  # of one connection
+_HEAD_KEPT: Final = 4096  # bytes; longer ones are read anew each time
+_AGAIN_KEPT: Final = 1024  # with the request line
+#: Of an answer at once: more than TLS encrypts at once, and may still owe.
+SENT_BYTES: Final = 256 * 1024
+#: Go's servers say the length of a body only when it fits into their buffer.
+BUFFER_BYTES: Final = 2048
+
+
+class Reply(Protocol):
+    """How to answer a request, once."""
+
+    def __call__(self, status: int, headers: bytes, body: bytes, trailers: bytes = b"", /) -> None:
+        """Answer at once; headers and trailers are lines with their ends."""
+
+
+#: Makes the pieces of a long body.
+Pieces: TypeAlias = Callable[[], Awaitable[list[bytes]]]
+#: Gives the body that was promised; b"": there is none.
+Keep: TypeAlias = Callable[[bytes], None]
+#: Sends a head now; its second argument is called when the body was given, or the client has gone before.
+Promise: TypeAlias = Callable[[bytes, Callable[[], None]], Keep]
+
+_STATUS: Final[Mapping[int, bytes]] = {
+    status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
+}
+_NOT_ASCII: Final = re.compile(rb"[\x80-\xff]")
+_CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
+#: Headers that ask for nothing, or for nothing that the short way does not know.
+_PLAIN: Final = frozenset(
+    {b"accept", b"accept-encoding", b"accept-language", b"cache-control", b"connection", b"content-length",
+     b"content-type", b"host", b"keep-alive", b"pragma", b"user-agent", b"authorization"}
+)  # fmt: skip
+
+
+class ShortRequest:
+    """A request: method, path and query as they came, and the body.
+
+    ``metadata``: see ``inner_call.metadata_of``. ``reply_in_pieces``: for a body that takes long to make.
+    ``promise``: send the head now, and the body when there is one.
+
+    ``again`` may be set by who takes the request: it answers the next one with the same head, given its body;
+    False: that one must take the long way. It is kept, and should not keep this request.
+    """
+
+    __slots__ = (
+        "again", "body", "content_type", "metadata", "method", "promise", "reply_in_pieces", "target",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        method: bytes,
+        target: bytes,
+        head: _Head,
+        body: bytes,
+        reply_in_pieces: Callable[[bytes, Pieces], None],
+        promise: Promise,
+    ) -> None:
+        self.again: Callable[[bytes], bool] | None = None
+        self.method = method
+        self.target = target
+        self.content_type = head.content_type
+        self.metadata = head.metadata
+        self.body = body
+        self.reply_in_pieces = reply_in_pieces
+        self.promise = promise
+
+
+class ShortPages(Protocol):
+    """What can be asked on the short way."""
+
+    def take(self, request: ShortRequest, reply: Reply) -> bool:
+        """Answer a request with ``reply``, now or later; False: it must take the long way."""
+
+
+class _Head:
+    """What a block of headers says."""
+
+    __slots__ = ("content_type", "length", "metadata")
+
+    def __init__(self, length: int, content_type: bytes, metadata: Mapping[str, str]) -> None:
+        self.length = length
+        self.metadata = metadata
+        self.content_type = content_type
+
+
+def _read_head(block: bytes, allowed: Callable[[str], bool]) -> _Head | None:
+    """None: the long way must look at it."""
+    found: dict[bytes, bytes] = {}
+    for line in block.split(b"\r\n")[1:]:
+        name, colon, value = line.partition(b":")
+        name = name.lower()
+        if not colon or name in found or b"\n" in value or b"\r" in value:
+            return None
+        if name not in _PLAIN and not name.startswith(b"grpc-metadata-"):
+            return None
+        found[name] = value.strip(b" \t")
+    length = found.get(b"content-length", b"0")
+    host = found.get(b"host")
+    if host is None or not length.isdigit() or len(length) > 9 or not allowed(host.decode("latin-1")):
+        return None
+    if found.get(b"connection", b"keep-alive").lower() != b"keep-alive":
+        return None
+    texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in found.items()}
+    return _Head(int(length), found.get(b"content-type", b""), metadata_of(texts))
+
+
+def _escaped(data: bytes) -> bytes:
+    """A request whose first line has escapes for what is not ASCII; curl sends such letters as they are."""
+    line, end, rest = data.partition(b"\r\n")
+    return data if line.isascii() else _NOT_ASCII.sub(lambda one: b"%%%02X" % ord(one[0]), line) + end + rest
+
+
+class ShortWay:
+    """One connection.
+
+    Args:
+        allowed: whether a request may name this host.
+        headers: lines that every answer begins with.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        connection: Connection,
+        pages: ShortPages,
+        allowed: Callable[[str], bool],
+        headers: bytes,
+    ) -> None:
+        self._clock = world.clock
+        self._connection = connection
+        self._pages = pages
+        self._allowed = allowed
+        self._headers = headers
+        self._heads: dict[bytes, _Head | None] = {}
+        #: By whole heads: how long the body is, and what answers it.
+        self._known: dict[bytes, tuple[int, Callable[[bytes], bool]]] = {}
+        self._data = b""  # received, and not served yet
+        self._ended = False  # the client has finished sending
+        self._answered = True
+        self._moved = 0.0  # when the request under way came, or the client last took a part of its answer
+        self._woken: trio.Event | None = None  # set with an answer that the next request waits for
+        self._leave: Callable[[], None] | None = None  # an answer is promised: called when that is over
+        self._unsent = b""  # of its head
+        self._hearing = trio.CancelScope()
+        self._nursery: trio.Nursery | None = None
+        self._second = 0  # for which ``_date`` is right
+        self._date = b""
+
+    async def serve(self, data: bytes) -> bytes | None:
+        """Serve requests; what the long way must take, or None: the connection has ended."""
+        self._data = data
+        self._moved = self._clock.monotonic()
+        left: bytes | None = None
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # the client has gone
+                    left = await self._serve_while_used()
+            finally:
+                self._nursery = None  # an answer may still come, from the node's own task
+                self._known.clear()  # they hold this connection, in a circle
+                self._release()
+            nursery.cancel_scope.cancel()
+        return left
+
+    async def _serve_while_used(self) -> bytes | None:
+        clock = self._clock
+        while self._leave is not None or clock.monotonic() - self._moved < IDLE_SECONDS:
+            with clock.timeout(IDLE_SECONDS / 2):
+                return await self._serve()
+        return None
+
+    async def _serve(self) -> bytes | None:
+        while True:
+            taken = 0
+            if self._data and self._leave is None:
+                await self._wait_for_the_answer()
+                taken = self._take(self._data)
+                if taken < 0:
+                    return _escaped(self._data)
+                self._data = self._data[taken:]
+            if not taken:
+                with trio.CancelScope() as self._hearing:
+                    await self._connection.hear(self._arrived)
+                if self._leave is not None and (self._ended or len(self._data) > REQUEST_BYTES_MAX):
+                    return None
+                if self._ended:
+                    await self._wait_for_the_answer()
+                    return None
+
+    def _arrived(self, data: bytes) -> bool:
+        """Serve a request that comes alone and whole; False: there is more to see to."""
+        if self._answered and not self._data and data:
+            taken = self._take(data)
+            if taken == len(data):
+                return True
+            data = data[max(taken, 0) :]
+        self._data += data
+        self._ended = not data
+        return False
+
+    async def _wait_for_the_answer(self) -> None:
+        while not self._answered:
+            self._woken = trio.Event()
+            await self._woken.wait()
+            self._woken = None
+
+    def _take(self, data: bytes) -> int:
+        """Take the first request in ``data``: its length; 0: it is not whole; -1: not for the short way."""
+        end = data.find(b"\r\n\r\n")
+        known = self._known.get(data[: end + 4])
+        if known is None:
+            return self._take_new(data, end)
+        size = end + 4 + known[0]
+        if size > len(data):
+            return 0
+        self._answered = False
+        self._moved = self._clock.monotonic()
+        if known[1](data[end + 4 : size]):
+            return size
+        self._answered = True
+        return -1
+
+    def _take_new(self, data: bytes, end: int) -> int:
+        """As ``_take``, for a head that ends at ``end`` and has not been seen lately."""
+        if end < 0:
+            return -1 if len(data) > REQUEST_BYTES_MAX else 0
+        line_end = data.find(b"\r\n")
+        block = data[line_end:end]
+        head = self._heads[block] if block in self._heads else self._learn(block)
+        line = data[:line_end].split(b" ")
+        if head is None or len(line) != 3 or line[2] != b"HTTP/1.1":
+            return -1
+        size = end + 4 + head.length
+        if size > len(data):
+            return -1 if size > REQUEST_BYTES_MAX else 0
+        request = ShortRequest(
+            line[0], line[1], head, data[end + 4 : size], self._reply_in_pieces, self._promise
+        )
+        self._answered = False
+        self._moved = self._clock.monotonic()
+        if not self._pages.take(request, self._reply):
+            self._answered = True
+            return -1
+        if request.again is not None and end < _AGAIN_KEPT:
+            if len(self._known) >= _HEADS_KEPT:
+                self._known.clear()
+            self._known[data[: end + 4]] = head.length, request.again
+        return size
+
+    def _learn(self, block: bytes) -> _Head | None:
+        head = _read_head(block, self._allowed)
+        if len(block) <= _HEAD_KEPT:
+            if len(self._heads) >= _HEADS_KEPT:
+                self._heads.clear()
+            self._heads[block] = head
+        return head
+
+    def _head(self, status: int, headers: bytes, framing: bytes, body: bytes = b"") -> bytes:
+        """The head of an answer, with the body behind it."""
+        now = int(self._clock.wall())
+        if now != self._second:
+            self._second, self._date = now, f"Date: {formatdate(now, usegmt=True)}\r\n\r\n".encode()
+        return b"".join((_STATUS[status], self._headers, headers, framing, self._date, body))
+
+    def _reply(self, status: int, headers: bytes, body: bytes, trailers: bytes = b"", /) -> None:
+        if len(body) > BUFFER_BYTES or trailers:
+            framing, body = _CHUNKED, b"%x\r\n%b\r\n0\r\n%b\r\n" % (len(body), body, trailers)
+        else:
+            framing = b"Content-Length: %d\r\n" % len(body)
+        self._send_last(self._head(status, headers, framing, body))
+
+    def _send_last(self, data: bytes) -> None:
+        """Send the last of an answer."""
+        taken = self._try_send(data)
+        if taken == len(data):
+            self._done()
+        elif self._nursery is not None:
+            self._nursery.start_soon(self._send_rest, data[taken:])
+
+    def _try_send(self, data: bytes) -> int:
+        """Send what is taken at once: so many bytes."""
+        try:
+            return self._connection.try_send(data)
+        except (OSError, trio.ClosedResourceError):
+            return len(data)  # the reader will notice, too
+
+    def _done(self) -> None:
+        self._answered = True
+        if self._woken is not None:
+            self._woken.set()
+
+    def _promise(self, headers: bytes, leave: Callable[[], None]) -> Keep:
+        self._leave = leave
+        head = self._head(200, headers, _CHUNKED)
+        self._unsent = head[self._try_send(head) :]
+        return self._keep
+
+    def _keep(self, body: bytes) -> None:
+        """Give what was promised, unless the client has gone."""
+        if self._leave is not None:
+            self._release()
+            self._moved = self._clock.monotonic()
+            chunk = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
+            self._send_last(self._unsent + chunk + b"0\r\n\r\n")
+            if self._data:
+                self._hearing.cancel()  # the next request is here already
+
+    def _release(self) -> None:
+        leave, self._leave = self._leave, None
+        if leave is not None:
+            leave()
+
+    def _reply_in_pieces(self, headers: bytes, pieces: Pieces) -> None:
+        if self._nursery is not None:
+            self._nursery.start_soon(self._send_pieces, headers, pieces)
+
+    async def _send_pieces(self, headers: bytes, pieces: Pieces) -> None:
+        body = await pieces()
+        with suppress(OSError, trio.ClosedResourceError):
+            await self._connection.send_all(self._head(200, headers, _CHUNKED))
+            for piece in body:
+                await self._send(b"%x\r\n%b\r\n" % (len(piece), piece))
+            await self._connection.send_all(b"0\r\n\r\n")
+        self._done()
+
+    async def _send_rest(self, data: bytes) -> None:
+        """What the kernel did not take at once."""
+        with suppress(OSError, trio.ClosedResourceError):
+            await self._send(data)
+        self._done()
+
+    async def _send(self, data: bytes) -> None:
+        """Send in parts, each of which shows that the client still reads."""
+        for start in range(0, len(data), SENT_BYTES):
+            await self._connection.send_all(data[start : start + SENT_BYTES])
+            self._moved = self._clock.monotonic()

@@ -1,0 +1,118 @@
+"""The gateway's streams through a WebSocket: a JSON request a message, an answer a message.
+
+As etcd's own (grpc-websocket-proxy): messages follow each other in both directions for as long as both sides
+like, so one watch stream can have watches added and cancelled. A browser, which cannot choose headers, names
+its token as a protocol: ``new WebSocket(url, ["Bearer", token])``.
+
+Source: RFC 6455; the frames are ``wsproto``'s.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import trio
+from wsproto.connection import Connection as Frames
+from wsproto.connection import ConnectionType
+from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
+from wsproto.utilities import LocalProtocolError, RemoteProtocolError, generate_accept_token
+
+from tercet.net.world import Connection
+
+__all__ = ["MESSAGE_BYTES_MAX", "WebSocket", "accepting_headers", "asks_for_web_socket", "with_token"]
+
+#: Of one message; longer ones end the connection.
+MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
+_READ_BYTES: Final = 64 * 1024
+_BEARER: Final = "Bearer"
+_TOO_BIG: Final = 1009
+
+
+def asks_for_web_socket(method: str, headers: Mapping[str, str]) -> bool:
+    """Whether a request is the beginning of a WebSocket that can be accepted."""
+    return (
+        method == "GET"
+        and headers.get("upgrade", "").lower() == "websocket"
+        and headers.get("sec-websocket-version") == "13"
+        and bool(headers.get("sec-websocket-key"))
+    )
+
+
+def _protocols(headers: Mapping[str, str]) -> list[str]:
+    return [part.strip() for part in headers.get("sec-websocket-protocol", "").split(",")]
+
+
+def accepting_headers(headers: Mapping[str, str]) -> list[tuple[str, str]]:
+    """What the answer 101 says."""
+    token = generate_accept_token(headers["sec-websocket-key"].encode()).decode()
+    accepting = [("Upgrade", "websocket"), ("Connection", "Upgrade"), ("Sec-WebSocket-Accept", token)]
+    if _protocols(headers)[0] == _BEARER:
+        accepting.append(("Sec-WebSocket-Protocol", _BEARER))
+    return accepting
+
+
+def with_token(headers: Mapping[str, str]) -> dict[str, str]:
+    """The headers, with the token that stands among the protocols, if it does."""
+    protocols = _protocols(headers)
+    if protocols[0] == _BEARER and len(protocols) == 2:
+        return {**headers, "authorization": f"{_BEARER} {protocols[1]}"}
+    return dict(headers)
+
+
+class WebSocket:
+    """One connection after its handshake; ``early``: what the client sent right behind it."""
+
+    def __init__(self, connection: Connection, early: bytes) -> None:
+        self._connection = connection
+        self._frames = Frames(ConnectionType.SERVER, trailing_data=early)
+        self._closed = False
+        self._sending = trio.Lock()  # a frame is not cut by the answer to a ping
+
+    async def receive(self) -> bytes | None:
+        """The next message; None when the client has closed or gone. Pings are answered on the way."""
+        parts: list[bytes] = []
+        size = 0
+        while not self._closed:
+            try:
+                for event in self._frames.events():
+                    match event:
+                        case TextMessage(data=str(data)) | BytesMessage(data=data):
+                            parts.append(data.encode() if isinstance(data, str) else bytes(data))
+                            size += len(parts[-1])
+                            if size > MESSAGE_BYTES_MAX:
+                                await self.close(_TOO_BIG, "message too big")
+                                return None
+                            if event.message_finished:
+                                return b"".join(parts)
+                        case Ping():
+                            await self._send(self._frames.send(event.response()))
+                        case CloseConnection():
+                            await self.close(event.code, "")
+                            return None
+                data = await self._connection.receive(_READ_BYTES)
+                self._frames.receive_data(data or None)
+            except RemoteProtocolError as problem:
+                await self.close(1002, str(problem))
+                return None
+        return None
+
+    async def send(self, text: str) -> None:
+        """Send one message; raises ``OSError`` when the client has gone."""
+        if not self._closed:
+            await self._send(self._frames.send(TextMessage(data=text)))
+
+    async def close(self, code: int = 1000, reason: str = "") -> None:
+        """Say goodbye, once; the connection itself is its owner's to end."""
+        if self._closed:
+            return
+        self._closed = True
+        try:
+            farewell = self._frames.send(CloseConnection(code=code, reason=reason[:120]))
+        except LocalProtocolError:  # the client said it first, and went
+            return
+        await self._send(farewell)
+
+    async def _send(self, frame: bytes) -> None:
+        async with self._sending:
+            await self._connection.send_all(frame)

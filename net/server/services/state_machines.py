@@ -1,0 +1,198 @@
+"""The Machines service: calls to the state machines that users have written.
+
+What can be refused without the state is refused here, so that it does not get into the log; the rest by the
+machine itself, when the entry is applied. A call that comes before every member has the machine waits for it:
+a cluster that starts needs a moment.
+
+Requests of many calls that come at once share an entry of the log, whoever sent them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+
+import trio
+
+from tercet.core.auth.authorize import check_call
+from tercet.core.auth.store import AuthStore
+from tercet.core.auth.values import READ, Identity
+from tercet.core.machine import Command, Outcome
+from tercet.core.rpc_errors import MACHINE_CHANGED, RpcError
+from tercet.core.statemachine.batch import CALLS_MAX
+from tercet.core.statemachine.registry import NotEverywhere
+from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.core.wire.varint import encode_varint
+from tercet.net.auth.authenticator import Guard
+from tercet.net.storage.quota import Quota
+from tercet.net.world import World
+
+from ..call import UnaryCall, UnaryHandler
+from .base import Answers, Member
+
+__all__ = ["MachineService"]
+
+#: How long a call waits until every member has the machine, and how often it looks.
+WAIT_SECONDS = 2.0
+_LOOK_SECONDS = 0.05
+#: Expected answers to the calls in an entry that several requests share. Every member makes all at once.
+ANSWERS_BYTES = 256 << 10
+_VERSION_FIELD = b"\x78"  # of ``CallRequest``; what follows the client's bytes counts
+
+
+class _Shared:
+    """Requests whose calls are in one entry."""
+
+    def __init__(self, finish: Callable[[_Shared, Outcome | RpcError], None]) -> None:
+        self.requests: list[tuple[UnaryCall, int]] = []  # and how many ``Calls`` each has
+        self.calls = 0
+        self._finish = finish
+
+    def __call__(self, outcome: Outcome | RpcError) -> None:
+        """Answer them, with what became of the entry."""
+        self._finish(self, outcome)
+
+    def join(self, call: UnaryCall, request: rpc.CallManyRequest) -> None:
+        self.requests.append((call, len(request.calls)))
+        self.calls += sum(len(one.arguments) for one in request.calls)
+
+
+class MachineService:
+    """``tercetpb.Machines`` of one member."""
+
+    def __init__(self, world: World, member: Member, answers: Answers, guard: Guard, quota: Quota) -> None:
+        self._clock = world.clock
+        self._member = member
+        self._answers = answers
+        self._guard = guard
+        self._quota = quota
+        self._waiting: list[tuple[UnaryCall, float]] = []  # until when
+        self._wake = trio.lowlevel.ParkingLot()
+        self._shared = _Shared(self._finish_many)  # the newest
+
+    def unary(self) -> dict[str, UnaryHandler]:
+        """The handlers by path."""
+        return {
+            "/tercetpb.Machines/Call": self.call,
+            "/tercetpb.Machines/CallMany": self.call_many,
+            "/tercetpb.Machines/List": self.list,
+        }
+
+    async def run(self) -> None:
+        """Try again the calls that wait; until cancelled."""
+        while True:
+            if not self._waiting:
+                await self._wake.park()
+            await self._clock.sleep(_LOOK_SECONDS)
+            waiting, self._waiting = self._waiting, []
+            for call, until in waiting:
+                if not call.answered:
+                    self._try(call, until)
+
+    def call(self, call: UnaryCall) -> None:
+        """Carry out a command through the log, or answer a query at a linearizable point."""
+        if not self._answers.refuse_without_leader(call):
+            self._try(call, 0.0)
+
+    def _try(self, call: UnaryCall, until: float) -> None:
+        request = rpc.CallRequest.FromString(call.message)
+        custom = self._member.machine.custom
+        try:
+            version = custom.version_for(request)
+        except NotEverywhere as error:
+            now = self._clock.monotonic()
+            until = until or now + WAIT_SECONDS
+            if now < until:
+                self._waiting.append((call, until))
+                self._wake.unpark()
+            else:
+                call.fail(error.code, error.message)
+            return
+        except RpcError as error:
+            call.fail(error.code, error.message)
+            return
+        if custom.definitions[request.machine].methods[request.method].is_query:
+            if request.serializable:
+                self._read(call, request, None)
+            else:
+                self._member.read_index(partial(self._read, call, request), call.deadline)
+        elif not self._refused_for_space(call):
+            payload = call.message + _VERSION_FIELD + encode_varint(version)
+            again = partial(self._try, call, 0.0)
+            self._guard.propose(call, Command.MACHINE_CALL, payload, partial(self._finish, call, again))
+
+    def call_many(self, call: UnaryCall) -> None:
+        """Carry out several commands by one entry of the log; when one cannot be in it, none is done."""
+        if self._answers.refuse_without_leader(call):
+            return
+        request = rpc.CallManyRequest.FromString(call.message)
+        try:
+            payload = self._member.machine.custom.together(request).SerializeToString()
+        except RpcError as error:
+            call.fail(error.code, error.message)
+            return
+        if self._refused_for_space(call):
+            return
+        if self._guard.concerns(call) or call.deadline is not None:  # what an entry has only one of
+            again = partial(self.call_many, call)
+            self._guard.propose(call, Command.MACHINE_CALL, payload, partial(self._finish, call, again))
+            return
+        shared = self._shared
+        calls = shared.calls + sum(len(one.arguments) for one in request.calls)
+        is_short = calls <= CALLS_MAX and calls * self._member.machine.custom.answer_bytes <= ANSWERS_BYTES
+        if is_short and self._member.extend(shared, payload):
+            shared.join(call, request)
+            return
+        shared = self._shared = _Shared(self._finish_many)
+        shared.join(call, request)
+        self._member.propose(Command.MACHINE_CALL, payload, shared)
+
+    def _finish_many(self, shared: _Shared, outcome: Outcome | RpcError) -> None:
+        if isinstance(outcome, RpcError) or outcome.error is not None or len(shared.requests) == 1:
+            for call, _ in shared.requests:
+                self._finish(call, partial(self.call_many, call), outcome)
+            return
+        answers = iter(rpc.CallManyResponse.FromString(outcome.body).answers)
+        for call, commands in shared.requests:
+            body = rpc.CallManyResponse(answers=islice(answers, commands)).SerializeToString()
+            self._answers.reply(call, outcome.revision, body)
+
+    def _refused_for_space(self, call: UnaryCall) -> bool:
+        quota = self._quota
+        return quota.tight and quota.refuse(
+            len(call.message), lambda error: call.fail(error.code, error.message)
+        )
+
+    def _finish(self, call: UnaryCall, again: Callable[[], None], outcome: Outcome | RpcError) -> None:
+        if isinstance(outcome, Outcome) and outcome.error == MACHINE_CHANGED:
+            again()  # a new version came into force on the way: nothing has happened
+        else:
+            self._answers.finish(call, outcome)
+
+    def _read(self, call: UnaryCall, request: rpc.CallRequest, error: RpcError | None) -> None:
+        if error is not None:
+            call.fail(error.code, error.message)
+        elif self._guard.concerns(call):
+            self._guard.check(call, partial(_permission, request), partial(self._reply, call, request))
+        else:
+            self._reply(call, request)
+
+    def _reply(self, call: UnaryCall, request: rpc.CallRequest) -> None:
+        machine = self._member.machine
+        try:
+            body = machine.query_custom(request)
+        except RpcError as refused:
+            call.fail(refused.code, refused.message)
+        else:
+            self._answers.reply(call, machine.revision, body)
+
+    def list(self, call: UnaryCall) -> None:
+        """What there is to call, as this member knows it."""
+        machine = self._member.machine
+        found = rpc.ListMachinesResponse(machines=machine.custom.describe())
+        self._answers.reply(call, machine.revision, found.SerializeToString())
+
+
+def _permission(request: rpc.CallRequest, auth: AuthStore, who: Identity) -> RpcError | None:
+    return check_call(auth, who, request.machine, request.method, READ)

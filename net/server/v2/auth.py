@@ -1,0 +1,124 @@
+"""Who may use API 2: HTTP Basic, checked against the users and roles of ``core.v2.auth``.
+
+Checking a password costs tens of milliseconds on purpose, and clients send theirs with each request; so the
+member remembers for a while which one was right for which hash.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections import OrderedDict
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from tercet.core.v2.auth import ENABLED, GUEST, ROOT, SETUP, User, enabled, find_role, find_user, role_allows
+from tercet.core.v2.errors import Reason, V2Error
+from tercet.core.v2.tree import Tree
+from tercet.core.v2.values import Write
+from tercet.net.auth.passwords import Passwords
+from tercet.net.node.node import Node
+
+from ..http.handlers import Request
+from .propose import write
+
+__all__ = ["Access"]
+
+_REMEMBERED_MAX: Final = 1000
+
+
+class Access:
+    """The users of one member's API 2."""
+
+    def __init__(self, node: Node, passwords: Passwords) -> None:
+        self._node = node
+        self._passwords = passwords
+        self._right: OrderedDict[bytes, None] = OrderedDict()  # passwords that were right, with their hashes
+
+    @property
+    def tree(self) -> Tree:
+        """What is known of users and roles here."""
+        return self._node.machine.v2.secrets
+
+    @property
+    def on(self) -> bool:
+        """Requests are checked."""
+        return enabled(self._node.machine.v2.secrets)  # asked for each request
+
+    async def is_root(self, request: Request) -> bool:
+        """Whether a request may change members and users."""
+        if not self.on:
+            return True
+        user = await self._user(request)
+        return user is not None and ROOT in (user.roles or ())
+
+    async def may(self, request: Request, key: str, *, recursive: bool) -> bool:
+        """Whether a request may read a key, or change it."""
+        if not self.on:
+            return True
+        write = request.method not in ("GET", "HEAD")
+        if not request.headers.get("authorization"):
+            guest = find_role(self.tree, GUEST)
+            return guest is not None and role_allows(guest, key, write=write)
+        user = await self._user(request)
+        roles = [find_role(self.tree, name) for name in (user.roles or () if user is not None else ())]
+        return any(role and role_allows(role, key, write=write, recursive=recursive) for role in roles)
+
+    async def _user(self, request: Request) -> User | None:
+        """Who makes a request, by name and password; None: nobody that is known."""
+        scheme, _, text = request.headers.get("authorization", "").partition(" ")
+        try:
+            name, colon, password = b64decode(text, validate=True).decode().partition(":")
+        except ValueError:  # no base64, or no UTF-8 in it
+            return None
+        user = find_user(self.tree, name) if colon and scheme.lower() == "basic" else None
+        if user is None or not user.password:
+            return None
+        proof = sha256(f"{user.password}:{password}".encode()).digest()
+        if proof in self._right:
+            self._right.move_to_end(proof)
+            return user
+        if not await self._passwords.matches(password, user.password.encode()):
+            return None
+        self._right[proof] = None
+        if len(self._right) > _REMEMBERED_MAX:
+            self._right.popitem(last=False)
+        return user
+
+    # ---- changes
+
+    async def hash(self, password: str) -> str:
+        """As it is stored."""
+        return b64decode(await self._passwords.hash(password)).decode()
+
+    async def put(self, path: str, value: object, before: int) -> None:
+        """Store a user, a role or the switch.
+
+        Args:
+            before: the index at which the old value was read; 0: there must be none.
+
+        Raises:
+            V2Error: it is there already, is gone, or was changed meanwhile.
+        """
+        if ENABLED not in self.tree.nodes:
+            for directory in SETUP:
+                await self._make(directory, is_dir=True)
+            await self._make(ENABLED, "false")
+        text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        request = Write("PUT", path, 0, text, prev_exist=before > 0, prev_index=before, secret=True)
+        await self._write(request)
+
+    async def delete(self, path: str) -> None:
+        """Forget a user or a role; raises ``V2Error``."""
+        await self._write(Write("DELETE", path, 0, secret=True))
+
+    async def _make(self, path: str, value: str = "", *, is_dir: bool = False) -> None:
+        try:
+            await self._write(Write("PUT", path, 0, value, dir=is_dir, prev_exist=False, secret=True))
+        except V2Error as error:
+            if error.reason != Reason.NODE_EXIST:
+                raise
+
+    async def _write(self, request: Write) -> None:
+        await write(self._node, request)

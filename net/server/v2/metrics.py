@@ -1,0 +1,34 @@
+"""What API 2 counts, as samples under etcd's names: read only when somebody scrapes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from tercet.core.v2.store import V2Store
+from tercet.net.telemetry.metrics import Sample
+
+from .watch import Watchers
+
+__all__ = ["v2_samples"]
+
+#: The actions of writes, by the names of their counts.
+_WRITES: Final = {
+    "sets": "set", "create": "create", "update": "update", "delete": "delete",
+    "compareAndSwap": "compareAndSwap", "compareAndDelete": "compareAndDelete",
+}  # fmt: skip
+
+
+def v2_samples(store: V2Store, watchers: Watchers, received: Mapping[str, int]) -> Iterator[Sample]:
+    """The present values of one member; ``received``: requests by method."""
+    tally, name = store.tally, "etcd_debugging_store_"
+    recursive = tally["recursive"]
+    for action, reads in (("get", tally["getsSuccess"] - recursive), ("getRecursive", recursive)):
+        yield Sample(f"{name}reads_total", float(reads), (("action", action),))
+    for count, action in _WRITES.items():
+        yield Sample(f"{name}writes_total", float(tally[f"{count}Success"]), (("action", action),))
+    yield Sample(f"{name}expires_total", float(tally["expireCount"]))
+    yield Sample(f"{name}watch_requests_total", float(watchers.entered))
+    yield Sample(f"{name}watchers", float(watchers.count))
+    for method, requests in received.items():
+        yield Sample("etcd_http_received_total", float(requests), (("method", method),))

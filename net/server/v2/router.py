@@ -1,0 +1,86 @@
+"""What a member serves below ``/v2/``, and what it does for it beside requests."""
+
+from __future__ import annotations
+
+import trio
+
+from tercet.net.auth.passwords import Passwords
+from tercet.net.background.v2_expiry import V2Expiry
+from tercet.net.config import MemberConfig
+from tercet.net.node.node import Node
+from tercet.net.peers.server import PeerServer
+from tercet.net.peers.transport import Peers
+from tercet.net.telemetry.metrics import Metrics
+from tercet.net.world import World
+
+from ..call import Methods
+from ..http.fast_path import Reply, ShortRequest
+from ..http.handlers import Answer, Request, plain_error
+from .auth import Access
+from .auth_handler import AUTH_PATH, AccessPages
+from .keys import KEYS_PATH, KeysPages
+from .members import MACHINES_PATH, MEMBERS_PATH, MemberPages
+from .metrics import v2_samples
+from .stats import STATS_PATH, StatsPages
+
+__all__ = ["V2Site"]
+
+
+class V2Site:
+    """API 2 of one member. ``run`` must be running on every member, also where the pages are not served."""
+
+    def __init__(
+        self,
+        world: World,
+        node: Node,
+        config: MemberConfig,
+        methods: Methods,
+        peers: Peers,
+        server: PeerServer,
+    ) -> None:
+        self._expiry = V2Expiry(world, node)
+        access = Access(node, Passwords(world, config.bcrypt_cost))
+        cluster = ("X-Etcd-Cluster-Id", f"{node.cluster_id:x}")
+        self._keys = KeysPages(world, node, access, cluster)
+        self._users = AccessPages(access, cluster)
+        self._members = MemberPages(node, methods, access, cluster)
+        self._stats = StatsPages(world, node, config.name, self._keys.watchers, peers, server)
+        metrics = getattr(world.probe, "metrics", None)
+        if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
+            metrics.add_source(lambda: v2_samples(node.machine.v2, self._keys.watchers, self._keys.received))
+        if config.enable_v2:
+            node.subscribe_v2(lambda events, _: self._keys.watchers.tell(events))
+            node.on_installed.append(lambda _: self._keys.watchers.catch_up())
+
+    def take(self, request: ShortRequest, reply: Reply) -> bool:
+        """As in ``ShortPages``."""
+        return request.target.startswith(b"/v2/keys/") and self._keys.take(request, reply)
+
+    async def answer(self, world: World, request: Request) -> Answer:
+        """The response to a request below ``/v2/``."""
+        path = request.path
+        if _is_below(path, KEYS_PATH):
+            return await self._keys.answer(request)
+        if _is_below(path, MEMBERS_PATH):
+            return await self._members.answer(request)
+        if path.startswith(f"{AUTH_PATH}/"):
+            return await self._users.answer(request)
+        if path.startswith(f"{STATS_PATH}/"):
+            return self._stats.answer(request)
+        if path == MACHINES_PATH:
+            return self._members.machines(request)
+        return plain_error(404, "404 page not found")
+
+    async def run(self) -> None:
+        """Keys end when their time is over, and who waits is told; until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keys.watchers.run)
+            await self._expiry.run()
+
+    def shut(self) -> None:
+        """End the answers that wait."""
+        self._keys.watchers.end_all()
+
+
+def _is_below(path: str, page: str) -> bool:
+    return path == page or path.startswith(f"{page}/")

@@ -1,0 +1,84 @@
+"""A directory of API 2 as a meeting place: ``--discovery http://HOST/v2/keys/discovery/TOKEN``."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from urllib.parse import quote_plus, urlsplit
+
+import msgspec
+
+from ..dial import Dialer
+from ..world import World
+from .discovery_base import Place, patiently, size_of
+from .discovery_srv import DiscoveryFailed
+from .http_client import Answer, ask
+
+__all__ = ["Directory"]
+
+_PORTS: Final = {"http": 80, "https": 443}
+_ENTERED: Final = (200, 201, 412)  # the last: an answer was lost, and this is the second try
+
+
+class Directory:
+    """The size is at ``_config/size``, members are beside it under their ids.
+
+    Args:
+        url: of the directory.
+        proxy: URL of an HTTP proxy that leads there; "": none is needed.
+    """
+
+    def __init__(self, world: World, url: str, proxy: str = "") -> None:
+        self._world = world
+        parts = urlsplit(url)
+        port = _PORTS.get(parts.scheme)
+        if port is None or not parts.hostname:
+            raise DiscoveryFailed(f"need http://HOST/v2/keys/discovery/TOKEN for --discovery, got {url}")
+        self._url = f"{parts.scheme}://{parts.netloc}" + ("" if parts.port else f":{port}")
+        self._path = parts.path.rstrip("/")
+        if proxy and "://" not in proxy:
+            proxy = f"http://{proxy}"
+        self._proxy = proxy if parts.scheme == "http" else ""  # the other kind needs a tunnel
+        self._dialer = Dialer(world, proxy=proxy)
+
+    async def look(self) -> Place:
+        """See ``Service``."""
+        size = size_of(_node(await self._ask("/_config/size")).get("value", ""))
+        answer = await self._ask("?recursive=false&sorted=true")
+        nodes = sorted(_node(answer).get("nodes", ()), key=lambda node: node["createdIndex"])
+        members = {node["key"].rpartition("/")[2]: node.get("value", "") for node in nodes[:size]}
+        return Place(size, members, int(answer.headers.get(b"x-etcd-index", b"0")))
+
+    async def enter(self, own_id: str, pairs: str) -> None:
+        """See ``Service``."""
+        form = f"value={quote_plus(pairs)}"
+        answer = await self._ask(f"/{own_id}?prevExist=false", method="PUT", form=form)
+        if answer.status not in _ENTERED:
+            _node(answer)
+
+    async def wait(self, place: Place) -> None:
+        """See ``Service``."""
+        await self._ask(f"?recursive=true&wait=true&waitIndex={place.at + 1}", waits=True)
+
+    async def _ask(self, target: str, *, method: str = "GET", form: str = "", waits: bool = False) -> Answer:
+        async def once() -> Answer:
+            answer = await ask(
+                self._dialer, self._url, self._path + target, method=method, form=form, proxy=self._proxy
+            )
+            if answer.status >= 500:
+                raise ValueError(f"status {answer.status}")
+            return answer
+
+        return await patiently(self._world, once, waits)
+
+
+def _node(answer: Answer) -> dict[str, Any]:
+    """What was read. Raises ``DiscoveryFailed`` with the server's reason."""
+    try:
+        found = msgspec.json.decode(answer.body)
+        if answer.status == 200:
+            node: dict[str, Any] = found["node"]
+            return node
+        text = f"{found['errorCode']}: {found['message']} ({found['cause']}) [{found['index']}]"
+    except (msgspec.MsgspecError, KeyError, TypeError):
+        text = "discovery: bad discovery endpoint"
+    raise DiscoveryFailed(text)

@@ -1,0 +1,62 @@
+"""Keys of API 3 as a meeting place: ``--discovery-token TOKEN --discovery-endpoints URL,URL`` of etcd 3.6.
+
+Source: ``server/etcdserver/api/v3discovery`` of etcd.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from ..client.rpc import Client, Compacted, GetResult, prefix_end
+from ..world import World
+from .discovery_base import Place, patiently, size_of
+from .discovery_srv import DiscoveryFailed
+
+__all__ = ["Registry"]
+
+
+class Registry:
+    """Below ``/_etcd/registry/TOKEN``, the size is at ``_config/size``, members are at ``members/ID``."""
+
+    def __init__(self, world: World, client: Client, token: str) -> None:
+        self._world = world
+        self._client = client
+        self._folder = f"/_etcd/registry/{token}/".encode()
+        self._members = self._folder + b"members/"
+
+    async def look(self) -> Place:
+        """See ``Service``."""
+
+        async def once() -> GetResult:
+            return await self._client.get(self._folder, range_end=prefix_end(self._folder))
+
+        found = await patiently(self._world, once)
+        values = {row.key: row for row in found.kvs}
+        size = values.get(self._folder + b"_config/size")
+        if size is None:
+            raise DiscoveryFailed("discovery: size key not found")
+        wanted = size_of(size.value.decode(errors="replace"))
+        rows = [row for row in found.kvs if row.key.startswith(self._members)]
+        rows = sorted(rows, key=lambda row: row.create_revision)[:wanted]
+        members = {row.key.removeprefix(self._members).decode(): row.value.decode().strip() for row in rows}
+        return Place(wanted, members, found.header.revision)
+
+    async def enter(self, own_id: str, pairs: str) -> None:
+        """See ``Service``."""
+
+        async def once() -> None:
+            await self._client.put(self._members + own_id.encode(), pairs.encode())
+
+        await patiently(self._world, once)
+
+    async def wait(self, place: Place) -> None:
+        """See ``Service``."""
+
+        async def once() -> None:
+            end = prefix_end(self._members)
+            members = self._client.watch(self._members, range_end=end, start_revision=place.at + 1)
+            with suppress(Compacted):  # what has happened since then cannot be told any more: look again
+                async with members as watch:
+                    await watch.receive()
+
+        await patiently(self._world, once, waits=True)

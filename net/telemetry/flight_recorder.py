@@ -1,0 +1,212 @@
+"""What a member's core did within the last minutes, kept in memory for whoever asks why.
+
+Everything that changes something is kept: a quiet cluster has minutes of it, under load each half second
+begins whole and then has gaps, in which only changes of role and term are kept. A step with the
+sequence 0 stands where a recording begins or a gap ends: its effects say what was true there. Of heartbeats
+the last few are kept. Large values are shortened, so that the recording is bounded; it cannot be replayed
+through the core.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+from typing import Any, Final
+
+import msgspec
+
+from tercet.core.command import Command
+from tercet.core.raft import NO_EFFECTS
+from tercet.core.raft.state import RaftState
+from tercet.core.raft.types import (
+    AppendRequest,
+    Effects,
+    Entry,
+    EntryKind,
+    Event,
+    HardState,
+    HeartbeatReply,
+    HeartbeatRequest,
+    Message,
+    Persisted,
+    Propose,
+    ProposeRequest,
+    Receive,
+    SnapshotMeta,
+    SoftState,
+    Tick,
+)
+from tercet.core.trace import Step
+from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from ..node.interfaces import COMMAND_HEADER
+from ..world import World
+from .trace_writer import observed
+
+__all__ = ["Recorder", "is_beat"]
+
+STEPS_MAX: Final = 3000
+#: Entries in them, each of some hundred bytes at most.
+ENTRIES_MAX: Final = 20_000
+BEATS_MAX: Final = 60
+#: Steps and entries that are kept within ``PERIOD_TICKS`` whatever happens.
+BUDGET: Final = 100
+PERIOD_TICKS: Final = 5
+DATA_BYTES_MAX: Final = 200
+SHOWN_BYTES: Final = 32
+_LAST_ENTRIES: Final = 8
+#: Events that matter without effects: a message has arrived, or what waited for the disk may leave.
+_TELL_ANYWAY: Final = (Receive, Persisted)
+_BEATS: Final = frozenset((HeartbeatRequest, HeartbeatReply))
+_CARRIERS: Final = frozenset((AppendRequest, ProposeRequest))  # the messages with data in them
+
+
+class Recorder:
+    """Records one member. Use ``world`` instead of the world given."""
+
+    def __init__(self, world: World) -> None:
+        self._clock = world.clock
+        self.world = replace(world, probe=observed(world.probe, self._step))
+        #: Grows with every step that is kept, heartbeats aside.
+        self.count = 0
+        self._story: deque[tuple[int, Step]] = deque()  # each with its cost
+        self._beats: deque[tuple[int, int, Event, Effects]] = deque(maxlen=BEATS_MAX)
+        self._cost = 0
+        self._left = BUDGET
+        self._ticks = 0
+        self._gap = True
+        self._before: RaftState | None = None
+
+    def steps(self) -> list[Step]:
+        """What is kept, oldest first."""
+        beats = (Step(node, 1, time_ns, event, effects, b"") for time_ns, node, event, effects in self._beats)
+        return sorted([*(step for _, step in self._story), *beats], key=lambda step: step.time_ns)
+
+    def _step(self, event: Any, effects: Any, state: Any) -> None:
+        busy = self._left <= 0 and effects.soft_state is None and type(event) is not Tick
+        if busy or event is None:
+            self._gap = True
+        else:
+            if type(event) is Tick:
+                self._ticks += 1
+                if self._ticks % PERIOD_TICKS == 0:
+                    self._left = BUDGET
+                    self._end_gap(self._before or state)
+            if effects is not NO_EFFECTS or type(event) in _TELL_ANYWAY:
+                self._look(event, effects, state)
+        self._before = state
+
+    def _look(self, event: Event, effects: Effects, state: RaftState) -> None:
+        """Keep a step, or not."""
+        if is_beat(event, effects):
+            self._beats.append((int(self._clock.wall() * 1e9), state.config.node_id, event, effects))
+            return
+        cost = 1 + len(effects.entries)
+        if cost > self._left and (effects.soft_state is None or cost > BUDGET):
+            self._gap, self._left = True, 0
+            return
+        self._left -= cost
+        self._end_gap(self._before or state)
+        self._keep(self._made(event, effects, state, self.count + 1), cost)
+
+    def _end_gap(self, state: RaftState) -> None:
+        """Say what is true now, if something was left out before."""
+        if self._gap:
+            self._gap = False
+            self._keep(self._made(Tick(), _truth(state), state, 0), _LAST_ENTRIES)
+
+    def _made(self, event: Event, effects: Effects, state: RaftState, sequence: int) -> Step:
+        time_ns = int(self._clock.wall() * 1e9)
+        return Step(state.config.node_id, sequence, time_ns, _short_event(event), _short(effects), b"")
+
+    def _keep(self, step: Step, cost: int) -> None:
+        self.count += 1
+        self._story.append((cost, step))
+        self._cost += cost
+        while len(self._story) > STEPS_MAX or self._cost > ENTRIES_MAX:
+            self._cost -= self._story.popleft()[0]
+
+
+def is_beat(event: Event, effects: Effects) -> bool:
+    """Nothing but signs of life came and went."""
+    if type(event) is Receive:
+        if type(event.message) not in _BEATS:
+            return False
+    elif type(event) is not Tick:
+        return False
+    if effects is NO_EFFECTS:
+        return True
+    return _BEATS.issuperset(map(type, effects.send)) and effects == Effects(send=effects.send)
+
+
+def _truth(state: RaftState) -> Effects:
+    """What is true of a state, said as if it had just become so."""
+    log = state.log
+    base = max(log.base_index, log.last_index - _LAST_ENTRIES)
+    return Effects(
+        hard_state=HardState(state.current_term, state.voted_for, state.commit_index),
+        soft_state=SoftState(state.role, state.leader_id, state.current_term),  # type: ignore[arg-type]
+        install=SnapshotMeta(base, log.term_at(base), state.configuration.voters) if base else None,
+        entries=log.entries(base + 1, log.last_index),
+    )
+
+
+def _short(effects: Effects) -> Effects:
+    if not (effects.entries or effects.committed or effects.dropped or _carries(effects.send)):
+        return effects
+    return msgspec.structs.replace(
+        effects,
+        entries=_short_entries(effects.entries),
+        committed=tuple(Entry(one.term, one.index) for one in _ends(effects.committed)),
+        send=tuple(map(_short_message, effects.send)),
+        send_after_persist=tuple(map(_short_message, effects.send_after_persist)),
+        dropped=tuple(map(_short_data, effects.dropped)),
+    )
+
+
+def _carries(messages: tuple[Message, ...]) -> bool:
+    return not _CARRIERS.isdisjoint(map(type, messages))
+
+
+def _ends(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+    """The first and the last: which entries they are is all that is told of them."""
+    return entries[:: max(1, len(entries) - 1)]
+
+
+def _short_event(event: Event) -> Event:
+    if isinstance(event, Receive):
+        return Receive(_short_message(event.message))
+    if isinstance(event, Propose):
+        return Propose(tuple(map(_short_data, event.entries)))
+    return event
+
+
+def _short_message(message: Message) -> Message:
+    """Sender and receiver shorten alike, so the two are still known to be one."""
+    if type(message) not in _CARRIERS:
+        return message
+    if isinstance(message, AppendRequest):
+        return msgspec.structs.replace(message, entries=_short_entries(message.entries))
+    if isinstance(message, ProposeRequest):
+        return msgspec.structs.replace(message, entries=tuple(map(_short_data, message.entries)))
+    return message
+
+
+def _short_entries(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+    if all(len(one.data) <= DATA_BYTES_MAX for one in entries):
+        return entries
+    return tuple(
+        Entry(one.term, one.index, _short_data(one.data), one.kind) if one.kind == EntryKind.NORMAL else one
+        for one in entries
+    )
+
+
+def _short_data(data: bytes) -> bytes:
+    """A large put with the beginning of its key and value; of anything else large its beginning."""
+    if len(data) <= DATA_BYTES_MAX:
+        return data
+    head, body = data[: COMMAND_HEADER.size], data[COMMAND_HEADER.size :]
+    if head[0] != Command.PUT:
+        return head
+    put = rpc.PutRequest.FromString(body)
+    return head + rpc.PutRequest(key=put.key[:SHOWN_BYTES], value=put.value[:SHOWN_BYTES]).SerializeToString()

@@ -1,0 +1,39 @@
+"""Rules of Raft that can be taken away, to see what they are for: planted bugs under the rules' names."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from importlib import import_module
+from typing import Final
+
+from tercet.sim.model.transcript import BadCommand
+
+__all__ = ["WITHOUT", "without"]
+
+#: Rule -> the module of ``jepsen_like.mutations`` that can take it away, and the bug's name there.
+WITHOUT: Final[dict[str, tuple[str, str]]] = {
+    "one vote in a term": ("raft_votes", "B1"),
+    "votes on disk before they are given": ("raft_votes", "B2"),
+    "the newer log wins": ("raft_votes", "B3"),
+    "old terms are not counted": ("raft_logs", "B4"),
+    "entries on disk before they are confirmed": ("raft_logs", "ack-before-fsync"),
+    "an old append cuts nothing": ("raft_logs", "B7"),
+    "no change before the new leader has committed": ("raft_members", "B9"),
+    "both majorities of a joint change": ("raft_members", "B10"),
+    "a leader asks a majority before it reads": ("raft_reads", "B19"),
+    "a lease is shorter than the voters' promise": ("raft_reads", "B18"),
+}
+
+
+def without(rule: str) -> AbstractContextManager[None]:
+    """Inside this context the core lacks ``rule``.
+
+    Raises:
+        BadCommand: there is no such rule; the message lists those there are.
+    """
+    if rule not in WITHOUT:
+        raise BadCommand(f"no rule is called {rule!r}; there are: {'; '.join(WITHOUT)}")
+    module, name = WITHOUT[rule]
+    mutations = import_module(f"tercet.jepsen_like.mutations.{module}").MUTATIONS
+    found: AbstractContextManager[None] = next(each for each in mutations if each.name == name).apply()
+    return found

@@ -1,0 +1,45 @@
+"""What a run that failed means to somebody who writes Raft, in words for a terminal."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import resources
+from typing import Final
+
+import click
+import yaml
+
+from tercet.core.trace import Trace
+from tercet.reports.trace.text import lines_of
+from tercet.sim.model.random.search import Outcome
+
+__all__ = ["headline", "story"]
+
+_LAST_STEPS: Final = 16
+
+
+def headline(rule: str) -> str:
+    """What has happened, in a few words."""
+    return _hints()[rule][0]
+
+
+def story(failure: Outcome, trace: Trace) -> str:
+    """What has happened, how it came, and what to ask oneself."""
+    happened, source, hint = _hints()[failure.rule]
+    steps = list(lines_of(trace))[:-1]  # the last one says what is said above
+    shown = steps[-_LAST_STEPS:]
+    lines = [f"{happened}.", f"  {failure.text}", ""]
+    lines += [f"The last {len(shown)} of {len(steps)} steps:" if len(shown) < len(steps) else "How it came:"]
+    lines += shown
+    if hint:
+        place = f"section {source}" if source[0].isdigit() else source
+        lines += ["", click.wrap_text(f"{hint} ({place})", 100)]
+    return "\n".join(lines)
+
+
+@cache
+def _hints() -> dict[str, tuple[str, str, str]]:
+    found: dict[str, tuple[str, str, str]] = yaml.safe_load(
+        (resources.files(__package__) / "hints.yaml").read_text("utf-8")
+    )
+    return found

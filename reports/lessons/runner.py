@@ -1,0 +1,130 @@
+"""A lesson played through the shipped core: a trace, and which of its steps each scene shows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+
+import msgspec
+
+from tercet.core.trace import Header, Trace
+from tercet.reports.ablations import without
+from tercet.reports.player.page import Answer, Play, SceneView, Words, packed
+from tercet.reports.trace.view import NEWS, StepView, view_of
+from tercet.sim.model.transcript import BadCommand, Room, Transcript
+from tercet.sim.model.transcript.fork import TRANSCRIPT_WORLD
+
+from .lesson import BadLesson, Lesson, Scene, in_language
+
+__all__ = ["Played", "Span", "play_lesson", "play_view"]
+
+
+class Span(msgspec.Struct, frozen=True):
+    """The records of one scene: from ``first`` to before ``end``; those in ``quiet`` are not shown singly."""
+
+    first: int
+    end: int
+    quiet: tuple[tuple[int, int], ...]
+
+
+class Played(msgspec.Struct, frozen=True):
+    """What came of a lesson."""
+
+    lesson: Lesson
+    trace: Trace
+    spans: tuple[Span, ...]  # one for each scene
+
+
+def play_lesson(lesson: Lesson) -> Played:
+    """Run all scenes.
+
+    Raises:
+        BadLesson: a command cannot be done, or what a scene expects is not so.
+    """
+    transcript = Transcript(Room(watch=True), without)
+    spans = []
+    for number, scene in enumerate(lesson.scenes, 1):
+        try:
+            spans.append(_play(transcript, scene))
+        except BadCommand as problem:
+            raise BadLesson(f"scene {number}: {problem}") from None
+        for line in _unlike(transcript, scene):
+            raise BadLesson(f"scene {number}: {line}")
+    room = transcript.room
+    numbers = sorted({record.node for record in room.records} - {0})
+    members = tuple((node, room.name(node)) for node in numbers)
+    header = Header(program="tercet lesson", world=TRANSCRIPT_WORLD, members=members, comment=lesson.name)
+    return Played(lesson, Trace(header, tuple(room.records), False), tuple(spans))
+
+
+def _play(transcript: Transcript, scene: Scene) -> Span:
+    records = transcript.room.records
+    first, quiet = len(records), []
+    parts = (scene.do,) if isinstance(scene.do, str) else scene.do
+    for command in _commands("\n".join(parts)):
+        before = len(records)
+        transcript.run([command])
+        if scene.quiet or command.startswith(("quietly ", "cluster ")):
+            quiet.append((before, len(records)))
+    return Span(first, len(records), tuple(quiet))
+
+
+def _commands(text: str) -> Iterator[str]:
+    for line in text.splitlines():
+        command = line.partition(" #")[0].strip()
+        if command and not command.startswith("#"):
+            yield command
+
+
+def _unlike(transcript: Transcript, scene: Scene) -> Iterator[str]:
+    """What the scene expects and is not so."""
+    now = {line.partition(":")[0]: line for line in transcript.run(["state"]).splitlines()}
+    for line in _commands(scene.expect):
+        member, _, words = line.partition(":")
+        found = now.get(member.strip().removeprefix("n"), "nobody has that number")
+        if member == "broken":
+            found = transcript.room.broken or "nothing"
+        missing = [word for word in words.split() if word not in found.split()]
+        if missing:
+            yield f"expected {line!r}, but it is {found!r}"
+
+
+def play_view(played: Played) -> Play:
+    """A lesson as the player takes it."""
+    lesson, view = played.lesson, view_of(played.trace, title=in_language(played.lesson.title))
+    pairs = zip(lesson.scenes, played.spans, strict=True)
+    scenes = [_scene(scene, span, view.steps) for scene, span in pairs]
+    return Play(
+        name=lesson.name, title=lesson.title, about=lesson.about, source=lesson.source, view=view,
+        trace=packed(played.trace), scenes=tuple(scenes), exercises=lesson.exercises, notes=lesson.notes,
+    )  # fmt: skip
+
+
+def _scene(scene: Scene, span: Span, steps: tuple[StepView, ...]) -> SceneView:
+    stops = [step for step in range(span.first, span.end) if _shown(steps, step, span)]
+    last, picture = span.end - 1, -1
+    if not stops or any(first <= last < end for first, end in span.quiet):
+        stops.append(picture := last)  # what came of the scene; without commands it stays as it was
+    return SceneView(
+        chapter=scene.chapter, say=scene.say, ask=scene.ask, answers=_answers(scene), because=scene.because,
+        first=span.first, stops=tuple(stops), picture=picture,
+    )  # fmt: skip
+
+
+def _shown(steps: tuple[StepView, ...], at: int, span: Span) -> bool:
+    """Whether a step is worth a stop; of messages that are lost one after another the last is."""
+    if any(first <= at < end for first, end in span.quiet) or steps[at].weight < NEWS:
+        return False
+    return not (steps[at].kind == "lost" and at + 1 < span.end and steps[at + 1].kind == "lost")
+
+
+def _answers(scene: Scene) -> tuple[Answer, ...]:
+    """Right and wrong ones in an order that gives nothing away, the same every time."""
+    if not scene.ask:
+        return ()
+    answers = [Answer(scene.right, True), *(Answer(words, False) for words in scene.wrong)]
+    return tuple(sorted(answers, key=lambda answer: blake2b(_key(answer.text)).digest()))
+
+
+def _key(words: Words) -> bytes:
+    return in_language(words).encode()

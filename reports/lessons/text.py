@@ -1,0 +1,57 @@
+"""A lesson as text: for a terminal, a screen reader, or paper."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tercet.reports.i18n import say
+from tercet.reports.player.page import Play, SceneView, Words
+
+from .lesson import in_language
+
+__all__ = ["paragraphs"]
+
+_LETTERS = "abcdefgh"
+
+
+def paragraphs(play: Play, language: str) -> Iterator[tuple[str, str]]:
+    """A lesson's paragraphs, each with what stands before its first line: "" or a mark of a list.
+
+    A question comes with its answers, then what happens, then which answer was right. ("", "") is a gap.
+    """
+
+    def spoken(words: Words) -> str:
+        return " ".join(in_language(words, language).split())
+
+    yield from (("# ", spoken(play.title)), ("", ""), ("", spoken(play.about)))
+    for scene in play.scenes:
+        if scene.chapter:
+            yield from (("", ""), ("## ", spoken(scene.chapter)))
+        answers = [
+            (f"    {letter}) ", answer) for letter, answer in zip(_LETTERS, scene.answers, strict=False)
+        ]
+        if scene.ask:
+            yield from (("", ""), ("? ", spoken(scene.ask)))
+            yield from ((mark, spoken(answer.text)) for mark, answer in answers)
+        happened = [("    - ", words) for words in _steps(play, scene, language)]
+        if happened:
+            yield from (("", ""), *happened)
+        yield "", ""
+        for mark, answer in answers:
+            if answer.right:
+                yield mark.lstrip(), f"{spoken(answer.text)}: {spoken(scene.because)}"
+        if scene.say:
+            yield "", spoken(scene.say)
+    if play.exercises:
+        yield from (("", ""), ("## ", say("Try it yourself", language)), ("", ""))
+        yield from (("    - ", spoken(exercise)) for exercise in play.exercises)
+
+
+def _steps(play: Play, scene: SceneView, language: str) -> Iterator[str]:
+    """What happens in a scene, a sentence for each step that the player stops at."""
+    for stop in scene.stops:
+        if stop != scene.picture:
+            step = play.view.steps[stop]
+            words = "; ".join(say(phrase, language) for phrase in (step.title, *step.details))
+            name = play.view.nodes[step.node][0] if step.node >= 0 else ""
+            yield words if words.startswith(name) else f"{name}: {words}"

@@ -1,0 +1,1 @@
+"""The trace player: a self-contained HTML page, its local server and "what if?" branches."""

@@ -1,0 +1,188 @@
+"""What a report draws of a run: faults, members, the operations in question and watches, as rows of bars."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+
+from tercet.core.raft import Role
+from tercet.core.raft.types import Propose
+from tercet.core.trace import Step, Trace
+from tercet.jepsen_like.history.format import Operation, Request, Txn, Watch, WatchBatch
+from tercet.jepsen_like.history.timeline import describe, shown
+from tercet.sim.faults.catalog import KINDS
+from tercet.sim.faults.nemesis import Band
+
+from ..trace.view import NEWS, View
+from .chart import Bar, Row
+
+__all__ = ["Steps", "failure_rows", "fault_rows", "member_rows", "operation_rows", "watch_rows"]
+
+_SECOND = 1e9
+_MOST_BATCHES = 12  # of a watch, each with words of its own
+
+
+class Steps:
+    """Finds the step of a trace for a moment, or for a client's write."""
+
+    def __init__(self, trace: Trace, view: View) -> None:
+        self._records = trace.records
+        self._times = [record.time_ns for record in trace.records]
+        self._news = [place for place, one in enumerate(view.steps) if one.weight >= NEWS] or [0]
+
+    def at(self, time_ns: int) -> int:
+        """The last step before then that changed something: how things stood at that moment."""
+        place = bisect_left(self._times, time_ns)
+        return self._news[max(0, bisect_left(self._news, place) - 1)]
+
+    def upon(self, seconds: float) -> int:
+        """The same, with what happened at that very moment; to the microsecond."""
+        return self.at(round(seconds * _SECOND) + 1000)
+
+    def of(self, operation: Operation) -> int:
+        """Where a member took the write from its client; for others where the call began."""
+        first = bisect_left(self._times, operation.invoke)
+        value = _written(operation).encode()
+        last = (
+            len(self._times) if operation.returned is None else bisect_left(self._times, operation.returned)
+        )
+        for place in range(first, last if value else first):
+            record = self._records[place]
+            if isinstance(record, Step) and isinstance(record.event, Propose):
+                if any(value in entry for entry in record.event.entries):
+                    return place
+        return self.at(operation.invoke)
+
+
+def _written(operation: Operation) -> str:
+    """Some text that only this write carries; "" when there is none."""
+    if isinstance(operation.value, Txn):
+        puts = (
+            one for one in (*operation.value.then, *operation.value.otherwise) if isinstance(one, Request)
+        )
+        return next((one.value for one in puts if one.value), "")
+    return operation.value if operation.f == "put" and isinstance(operation.value, str) else ""
+
+
+def failure_rows(problems: Sequence[str], steps: Steps | None) -> list[Row]:
+    """When a program ended with an error, for those that did."""
+    found = [(one, re.match(r"(\S+) ended at ([\d.]+) s", one)) for one in problems]
+    rows = []
+    for problem, ended in found:
+        if ended is not None:
+            when = float(ended[2])
+            step = -1 if steps is None else steps.upon(when)
+            bar = Bar(begin=when, end=when, look="told wrong", title=problem, step=step)
+            rows.append(
+                Row(words=f"{ended[1]} ends with an error", small=f"at {when} s", bars=(bar,), step=step)
+            )
+    return rows
+
+
+def fault_rows(bands: Sequence[Band], steps: Steps | None) -> list[Row]:
+    """One row for each fault that fired."""
+    rows = []
+    for band in bands:
+        kind = KINDS[band.kind]
+        amount = f" ({band.amount} {kind.unit})" if kind.unit else ""
+        on = f" on {', '.join(band.targets)}" if band.targets else ""
+        words, step = f"{band.kind}{on}", -1 if steps is None else steps.upon(band.begin)
+        bar = Bar(begin=band.begin, end=band.end, look="fault", title=words, step=step)
+        rows.append(Row(words=words, small=f"{kind.summary}{amount}", bars=(bar,), look="fault", step=step))
+    return rows
+
+
+def member_rows(view: View, failures: Sequence[Row]) -> list[Row]:
+    """Every member's life: down, following, asking for votes, leading. Who is in ``failures`` went down."""
+    ends = {row.words.partition(" ")[0]: row.bars[0].begin * _SECOND for row in failures}
+    lives = [[(0.0, "down", 0, 0)] for _ in view.nodes]
+    known: list[dict[str, int]] = [{"up": 0, "role": 0, "term": 0} for _ in view.nodes]
+    for place, step in enumerate(view.steps):
+        fallen = [
+            n for n, (name, _) in enumerate(view.nodes) if ends.get(name, step.time_ns + 1) <= step.time_ns
+        ]
+        ends = {name: when for name, when in ends.items() if when > step.time_ns}
+        for node in dict.fromkeys((*step.downs, *fallen, *([step.node] if step.node >= 0 else []))):
+            facts = known[node]
+            if node in step.downs or node in fallen:
+                facts["up"] = 0
+            if node == step.node:
+                facts.update({name: int(step.change[name]) for name in facts if name in step.change})
+            state = Role(facts["role"]).name.lower().replace("_", "-") if facts["up"] else "down"
+            if lives[node][-1][1:3] != (state, facts["term"]):
+                lives[node].append((step.time_ns / _SECOND, state, facts["term"], place))
+    last = view.steps[-1].time_ns / _SECOND if view.steps else 0.0
+    return [
+        Row(words=name, bars=tuple(_life(life, last)), look="member")
+        for (name, _), life in zip(view.nodes, lives, strict=True)
+    ]
+
+
+def _life(life: list[tuple[float, str, int, int]], last: float) -> Iterator[Bar]:
+    ends = [*(begin for begin, *_ in life[1:]), last]
+    for (begin, state, term, step), end in zip(life, ends, strict=True):
+        words = state if state == "down" else f"{state}, term {term}"
+        since = f"{words}, from {begin:.3f} s"
+        shown = "" if state == "follower" else words
+        yield Bar(begin=begin, end=end, look=state, words=shown, title=since, step=step)
+
+
+def operation_rows(operations: Sequence[Operation], steps: Steps | None) -> list[Row]:
+    """One row for each, in the order in which they were asked."""
+    rows = []
+    for one in sorted(operations, key=lambda operation: operation.invoke):
+        words = describe(one).replace("->", "→")
+        begin, end = one.invoke / _SECOND, None if one.returned is None else one.returned / _SECOND
+        took = "never answered" if end is None else f"answered after {_length(end - begin)}"
+        step = -1 if steps is None else steps.of(one)
+        bar = Bar(begin=begin, end=end, look="call", title=f"{words}\n{begin:.6f} s, {took}", step=step)
+        small = f"at {begin:.3f} s, {took}"
+        rows.append(Row(words=f"client {one.process}: {words}", small=small, bars=(bar,), step=step))
+    return rows
+
+
+def _length(seconds: float) -> str:
+    return f"{seconds:.2f} s" if seconds >= 1 else f"{seconds * 1000:.3g} ms"
+
+
+def watch_rows(watch: Watch, reason: str, steps: Steps | None) -> list[Row]:
+    """The whole watch with everything that it was told, then what the ``reason`` names, one row each."""
+    named = {int(number) for number in re.findall(r"\b\d+\b", reason)}
+    telling = [batch for batch in watch.batches if _revisions(batch) & named]
+    begin = watch.invoke / _SECOND
+    end = max([watch.invoke, *(batch.time for batch in watch.batches)]) / _SECOND
+    who = f"client {watch.process}"
+    span = watch.key + (f"..{watch.range_end!r}" if watch.range_end else "")
+    since = f" from revision {watch.start_revision}" if watch.start_revision else ""
+    at = -1 if steps is None else steps.at(watch.invoke)
+    marks = [_told(batch, "told", steps) for batch in watch.batches]
+    whole = Bar(begin=begin, end=end, look="watch", step=at)
+    times = "once" if len(watch.batches) == 1 else f"{len(watch.batches)} times"
+    small = f"at {begin:.3f} s, told {times}"
+    rows = [Row(words=f"{who} watches {span}{since}", small=small, bars=(whole, *marks), step=at)]
+    for batch in telling[:_MOST_BATCHES]:
+        bar = _told(batch, "told wrong", steps)
+        words, small = f"{who} is told: {_news(batch)}", f"at {bar.begin:.6f} s"
+        rows.append(Row(words=words, small=small, bars=(bar,), step=bar.step))
+    return rows
+
+
+def _told(batch: WatchBatch, look: str, steps: Steps | None) -> Bar:
+    when = batch.time / _SECOND
+    step = -1 if steps is None else steps.at(batch.time)
+    return Bar(begin=when, end=when, look=look, title=f"{when:.6f} s: {_news(batch)}", step=step)
+
+
+def _revisions(batch: WatchBatch) -> set[int]:
+    return {event.kv.mod_revision for event in batch.events} or {batch.revision}
+
+
+def _news(batch: WatchBatch) -> str:
+    if not batch.events:
+        return f"nothing more up to revision {batch.revision}"
+    return ", ".join(
+        f"{event.f} {event.kv.key}{f' {shown(event.kv.value)}' if event.f == 'put' else ''}"
+        f" (revision {event.kv.mod_revision})"
+        for event in batch.events
+    )

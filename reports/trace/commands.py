@@ -1,0 +1,172 @@
+"""``tercet trace``: verify, show, play and export recorded traces.
+
+Several files are one trace, ordered by time: the members of a real cluster write one each. Exit codes are
+those of all verdicts: 0 valid, 1 invalid, 2 unknown or not run.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import click
+
+from tercet.core.suggest import no_such
+from tercet.core.trace import BadTrace, Trace, Verification, merge, verify
+from tercet.jepsen_like.file_hints import meant
+from tercet.sim.output_files import OutputFile
+
+from ..player.export import core_option, export_page
+from ..player.page import play_of
+from ..player.server import Served, serve
+from .cbor import load_trace, pack_trace
+from .svg import render_still
+from .text import lines_of
+
+__all__ = ["trace"]
+
+_EXIT_CODES = {"valid": 0, "invalid": 1, "unknown": 2}
+_files = click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="FILE...")
+
+
+@click.group("trace")
+def trace() -> None:
+    """Verify, show and play recorded traces.
+
+    A trace is written by tercet sim run --trace FILE (all members in one), by an explored or kept run
+    (--trace, too), and by a real member that was started with tercet --trace FILE. The files of several
+    members are given together.
+    """
+
+
+def _read(files: tuple[Path, ...]) -> Trace:
+    """All files as one trace; a clear message and exit code 2 when one cannot be read."""
+    traces = []
+    for file in files:
+        try:
+            traces.append(load_trace(file.read_bytes()))
+        except (OSError, BadTrace) as problem:
+            text = problem.strerror if isinstance(problem, OSError) else str(problem)
+            click.echo(f"tercet trace: {file}: {text}{meant(file)}", err=True)
+            sys.exit(2)
+    return merge(traces)
+
+
+@trace.command("verify", short_help="Replay through the core, compare it all.")
+@_files
+@click.option("--json", "as_json", is_flag=True, help="One object instead of text.")
+def verify_command(files: tuple[Path, ...], as_json: bool) -> None:
+    """Replay a trace through the core and compare every effect and digest."""
+    whole = _read(files)
+    result = verify(whole.records, truncated=whole.truncated)
+    click.echo(json.dumps(_row(whole, result)) if as_json else _report(whole, result))
+    sys.exit(_EXIT_CODES[result.verdict])
+
+
+def _row(whole: Trace, result: Verification) -> dict[str, object]:
+    return {
+        "verdict": result.verdict,
+        "records": len(whole.records),
+        "steps": result.steps,
+        "skipped": result.skipped,
+        "nodes": sorted(whole.name_of(node) for node in result.nodes),
+        "seed": whole.header.seed,
+        "truncated": result.truncated,
+        "mismatches": [
+            {
+                "record": found.position, "node": whole.name_of(found.node), "sequence": found.sequence,
+                "what": found.what, "text": found.text,
+            }
+            for found in result.mismatches
+        ],
+    }  # fmt: skip
+
+
+def _report(whole: Trace, result: Verification) -> str:
+    names = ", ".join(sorted(whole.name_of(node) for node in result.nodes))
+    lines = [
+        f"{result.verdict}: {len(whole.records)} records of {len(result.nodes)} nodes ({names}), "
+        f"{result.steps} steps repeated with equal effects and digests"
+    ]
+    if result.skipped:
+        lines.append(f"{result.skipped} steps skipped: their node had no start, or had already disagreed")
+    if result.truncated:
+        lines.append("the file ends inside a record, as a killed member leaves it")
+    for found in result.mismatches:
+        lines.append(
+            f"mismatch at record {found.position}, {whole.name_of(found.node)} step {found.sequence}: "
+            f"{found.what}: {found.text}"
+        )
+    return "\n".join(lines)
+
+
+@trace.command("show", short_help="Print what happened in words.")
+@_files
+@click.option("--node", "names", multiple=True, help="Only this member; may be repeated.")
+@click.option("--all", "everything", is_flag=True, help="Quiet steps, too: ticks and heartbeats.")
+@click.option("--from", "first", type=click.IntRange(min=0), default=0, help="First record, from 0.")
+@click.option("--count", type=click.IntRange(min=1), help="At most so many lines.")
+def show(
+    files: tuple[Path, ...], names: tuple[str, ...], everything: bool, first: int, count: int | None
+) -> None:
+    """Print what happened, one step a line, in words."""
+    whole = _read(files)
+    known = sorted(whole.name_of(node) for node in whole.nodes)
+    for name in names:
+        if name not in known:
+            raise click.UsageError(no_such("member", name, known))
+    for number, line in enumerate(lines_of(whole, names=names, everything=everything, first=first)):
+        if number == count:
+            break
+        click.echo(line)
+
+
+@trace.command("export", short_help="Write the player as HTML, a picture, or CBOR.")
+@_files
+@click.option("-o", "--output", type=OutputFile(), help="Default: the file's name and .html.")
+@click.option("--title", default="", help="The page's heading.")
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(("html", "svg", "cbor")),
+    default="html",
+    show_default=True,
+    help="The player, a still picture, or the records as a CBOR sequence (RFC 8742) for other programs.",
+)
+@click.option("--svg", "form", flag_value="svg", help="Short for --format svg.")
+@click.option("--at", type=click.IntRange(min=0), help="With --format svg: the record in the middle.")
+@core_option("none")
+def export(
+    files: tuple[Path, ...], output: Path | None, title: str, form: str, at: int | None, core: str
+) -> None:
+    """Write the player as one self-contained HTML file, a still picture, or records for other programs."""
+    whole = _read(files)
+    target = output or files[0].with_suffix(f".{form}")
+    written = str(target)
+    try:
+        if form == "html":
+            written = export_page([play_of(whole, title=title)], target, core)
+        else:
+            data = pack_trace(whole) if form == "cbor" else render_still(whole, at, title=title).encode()
+            target.write_bytes(data)
+    except OSError as problem:
+        click.echo(f"tercet trace: {target}: {problem.strerror}", err=True)
+        sys.exit(2)
+    click.echo(written)
+
+
+@trace.command("play", short_help="Open the player in the browser.")
+@_files
+@click.option("--port", type=click.IntRange(0, 65535), default=0, help="Default: a free one.")
+@click.option("--no-browser", is_flag=True, help="Only say where the page is.")
+def play(files: tuple[Path, ...], port: int, no_browser: bool) -> None:
+    """Open the player in the browser; click a member, a message or a link there to ask what if."""
+    whole = _read(files)
+    shown = play_of(whole)
+    try:
+        served = Served([shown], {shown.name: whole}, port)
+    except OSError as problem:
+        click.echo(f"tercet trace: port {port}: {problem.strerror}; choose another with --port", err=True)
+        sys.exit(2)
+    serve(served, browser=not no_browser)

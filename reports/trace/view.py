@@ -1,0 +1,416 @@
+"""A trace as the player sees it: steps with what changed, and messages with where they were when.
+
+Pure: a ``Trace`` in, plain values out. States come from replaying the trace through the core; a node that
+the core does not repeat (``verify`` tells why) is followed by its recorded effects alone.
+
+A message is matched with its arrival by its value; what never arrives is lost, or was still under way
+when the trace ended. Messages that had to wait for the disk leave when the node's next write is done.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from contextlib import ExitStack
+from typing import Any
+
+import msgspec
+
+from tercet.core.raft import (
+    AppendRequest,
+    Message,
+    Persisted,
+    ProposeConfChange,
+    RaftState,
+    Receive,
+    Role,
+    SnapshotInstalled,
+    SnapshotReady,
+    SnapshotSent,
+    Tick,
+    TransferLeader,
+    Unreachable,
+)
+from tercet.core.raft.types import Effects, HeartbeatReply, HeartbeatRequest
+from tercet.core.trace import Note, Record, Replay, Start, Step, Trace
+from tercet.sim.model.lab import LAB_WORLD
+from tercet.sim.model.transcript.fork import TRANSCRIPT_WORLD
+
+from ..ablations import without
+from ..i18n import Phrase
+from .describe import consequences, event_text, message_text, refusal_text
+from .entry_labels import entry_label
+from .notes import Links, falls, note_text
+
+__all__ = ["Flight", "StepView", "View", "view_of"]
+
+QUIET, CHATTER, NEWS, MILESTONE = 0, 1, 2, 3
+VOTES, LEARNS, OUTSIDE = 0, 1, 2
+
+#: What is known of a node: ``base`` is the last entry that its log leaves to a snapshot.
+_FACTS = ("role", "term", "vote", "leader", "commit", "applied", "base", "seat", "joint")
+
+
+class Flight(msgspec.Struct, frozen=True):
+    """A message under way. ``sender`` and ``to`` are positions in the list of nodes, steps count from 0."""
+
+    sender: int
+    to: int
+    left: int  # the step after which it was under way
+    arrived: int  # the step that received it; -1: never
+    kind: str  # vote, append, beat, read, propose; replies end with "+"
+    text: Phrase
+    lost: int = -1  # the step that says so; -1: none does
+
+
+class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One record. ``change`` holds what is new about its node, by the names in ``_Node.facts``."""
+
+    time_ns: int
+    node: int  # position in the list of nodes; -1: no node in particular
+    kind: str  # tick, receive, propose, read, persisted, applied, start, or a note's kind
+    weight: int = 0  # 0 nothing visible, 1 messages only, 2 something changed, 3 role, term, fault or life
+    title: Phrase = "time passes"
+    details: tuple[Phrase, ...] = ()
+    refused: tuple[tuple[Phrase, str], ...] = ()  # why something was refused or ignored: sentence, source
+    change: dict[str, Any] = {}
+    flight: int = -1  # the message received, or lost
+    mismatch: str = ""
+    downs: tuple[int, ...] = ()  # nodes that went down
+    cuts: tuple[tuple[int, int], ...] | None = None  # the links that are cut from now on; None: as before
+
+
+class View(msgspec.Struct, frozen=True):
+    """Everything the player draws."""
+
+    title: Phrase
+    facts: tuple[tuple[str, Phrase], ...]
+    nodes: tuple[tuple[str, str], ...]  # name and id in hexadecimal
+    steps: tuple[StepView, ...]
+    flights: tuple[Flight, ...]
+    complete: bool = False  # every lost message is told of: all others are under way
+
+
+class _Node:
+    """One node while the trace is walked."""
+
+    def __init__(self, place: int) -> None:
+        self.place = place
+        self.state: RaftState | None = None  # None: the core does not repeat what the node did
+        self.up = False
+        self.known = dict.fromkeys(_FACTS, 0)
+        self.last_index = 0
+        self.clock = (0, 0)
+        self.held: list[Message] = []  # waiting for the disk
+        self.unsynced = False
+
+    def facts(self, effects: Effects, event_is_applied: int) -> dict[str, int]:
+        """What is true now, from the replayed state or else from the effects."""
+        state = self.state
+        if state is not None:
+            return {
+                "role": int(state.role), "term": state.current_term, "vote": state.voted_for,
+                "leader": state.leader_id, "commit": state.commit_index, "applied": state.applied_index,
+                "base": state.log.base_index, "seat": _seat(state),
+                "joint": int(bool(state.configuration.outgoing)),
+            }  # fmt: skip
+        now = dict(self.known)
+        if effects.hard_state is not None:
+            now["term"], now["vote"] = effects.hard_state.current_term, effects.hard_state.voted_for
+            now["commit"] = max(now["commit"], effects.hard_state.commit_index)
+        if effects.soft_state is not None:
+            soft = effects.soft_state
+            now["role"], now["leader"], now["term"] = int(soft.role), soft.leader_id, soft.current_term
+        if effects.committed:
+            now["commit"] = max(now["commit"], effects.committed[-1].index)
+        if effects.install is not None:
+            now["base"] = now["commit"] = effects.install.index
+        now["applied"] = max(now["applied"], event_is_applied)
+        return now
+
+
+def _seat(state: RaftState) -> int:
+    """VOTES, LEARNS or OUTSIDE: what the configuration makes of the node."""
+    node, configuration = state.config.node_id, state.configuration
+    if node in configuration.voters or node in configuration.outgoing:
+        return VOTES
+    return LEARNS if node in configuration.learners else OUTSIDE
+
+
+def view_of(trace: Trace, *, title: str = "") -> View:
+    """Everything the player needs to draw ``trace``."""
+    return _Walk(trace).view(title)
+
+
+class _Walk:
+    """The state of going through a trace once."""
+
+    def __init__(self, trace: Trace) -> None:
+        self.trace = trace
+        self.names = {node: trace.name_of(node) for node in trace.nodes}
+        self.ids = sorted(self.names, key=lambda node: _natural(self.names[node]))
+        self.nodes = {node: _Node(place) for place, node in enumerate(self.ids)}
+        self.steps: list[StepView] = []
+        self.flights: list[Flight] = []
+        self.under_way: dict[bytes, deque[int]] = {}
+        self.ways: dict[tuple[int, int], dict[int, bytes]] = {}  # flights under way, by sender and receiver
+        self.links = Links({self.names[node]: place for place, node in enumerate(self.ids)})
+        self.foreign = trace.header.world == LAB_WORLD  # somebody's own servers: no core repeats them
+        self.complete = trace.header.world == TRANSCRIPT_WORLD  # every loss is told of
+        self.replay = Replay()
+        self.repeated = self.differing = 0
+        self.falls = falls(trace)
+        self.faults: dict[str, None] = {}
+        self.verdict = ""  # of a run that failed
+        self.context = ExitStack()  # in which the core lacks the rules that a transcript took away
+
+    def name_of(self, node: int) -> str:
+        return self.names.get(node) or f"{node:x}"
+
+    def view(self, title: str) -> View:
+        with ExitStack() as self.context:
+            for position, record in enumerate(self.trace.records):
+                self.steps.append(self._record(position, record))
+        if self.foreign:  # the last note says what the step before it has broken
+            self.steps[-2:-1] = [msgspec.structs.replace(step, weight=NEWS) for step in self.steps[-2:-1]]
+        names = tuple((self.name_of(node), f"{node:x}") for node in self.ids)
+        flights = tuple(self.flights)
+        return View(title or self._title(), self._facts(), names, tuple(self.steps), flights, self.complete)
+
+    def _record(self, position: int, record: Record) -> StepView:
+        match record:
+            case Note():
+                return self._note(position, record)
+            case Start():
+                return self._start(position, record)
+            case Step():
+                return self._step(position, record)
+
+    def _title(self) -> Phrase:
+        header = self.trace.header
+        if header.seed is None:
+            return "{0} members, {1} world", len(self.ids), header.world
+        return "{0} members, {1} world, seed {2}", len(self.ids), header.world, header.seed
+
+    def _facts(self) -> tuple[tuple[str, Phrase], ...]:
+        header = self.trace.header
+        rows: list[tuple[str, Phrase]] = [("world", header.world)]
+        if header.seed is not None:
+            rows.append(("seed", str(header.seed)))
+        rows += [("steps", str(sum(isinstance(record, Step) for record in self.trace.records)))]
+        if self.verdict:
+            rows.append(("verdict", self.verdict))
+        replay: Phrase = ("all {0} steps equal", self.repeated) if self.repeated else "nothing to repeat"
+        if self.differing:
+            replay = "differs from the shipped core at {0} place(s)", self.differing
+        # What failed is not to look as if all were well.
+        if not self.foreign and (self.differing or not self.verdict):
+            rows.append(("replay", replay))
+        if header.program:
+            rows.append(("recorded by", header.program))
+        if header.comment:
+            rows.append(("comment", header.comment))
+        return tuple(rows)
+
+    def _note(self, position: int, record: Note) -> StepView:
+        fallen = [self.nodes[node] for node in self.falls.get(position, ())]
+        for node in fallen:
+            node.up = False
+            node.held.clear()
+        downs = tuple(node.place for node in fallen)
+        over = record.kind == "heal" and record.text in self.faults
+        self.faults[record.text] = None
+        title = ("over: {0}", record.text) if over else note_text(record.text)
+        if record.kind == "verdict":
+            self.verdict, title = record.text.partition(": ")[0], ("verdict: {0}", record.text)
+        weight = NEWS if record.kind == "client" else MILESTONE
+        place = self._place(record.node) if record.node or len(downs) != 1 else downs[0]
+        if record.kind == "rule":
+            self.context.enter_context(without(record.text.partition(": ")[2]))
+        cuts = self.links.note(record)
+        flight = self._loss(record) if record.kind == "lost" else -1
+        return StepView(
+            record.time_ns, place, record.kind, weight, title, flight=flight, downs=downs, cuts=cuts
+        )
+
+    def _loss(self, record: Note) -> int:
+        """The oldest message on the way that the note names: ``lost: n1->n2 VoteRequest``."""
+        way = re.match(r"lost: (\S+)->(\S+) ", record.text)
+        places = {name: self._place(node) for node, name in self.names.items()}
+        flights = self.ways.get((places.get(way[1], -1), places.get(way[2], -1))) if way else None
+        if not flights:
+            return -1
+        flight = next(iter(flights))
+        self.under_way[flights.pop(flight)].remove(flight)
+        self.flights[flight] = msgspec.structs.replace(self.flights[flight], lost=len(self.steps))
+        return flight
+
+    def _start(self, position: int, record: Start) -> StepView:
+        node = self.nodes[record.node]
+        mismatch = self._repeat(position, record)
+        node.state = self.replay.states.get(record.node)
+        node.up, node.held, node.unsynced = True, [], False
+        hard = record.hard_state
+        node.known = {
+            "role": 0, "term": hard.current_term, "vote": hard.voted_for, "leader": 0,
+            "commit": hard.commit_index if node.state is None else node.state.commit_index,
+            "applied": record.applied,
+            "base": 0 if node.state is None else node.state.log.base_index,
+            "seat": 0 if node.state is None else _seat(node.state),
+            "joint": 0 if node.state is None else int(bool(node.state.configuration.outgoing)),
+        }  # fmt: skip
+        entries = (
+            record.entries
+            if node.state is None
+            else node.state.log.entries(node.state.log.base_index + 1, node.state.log.last_index)
+        )
+        node.last_index = node.known["base"] + len(entries)
+        change: dict[str, Any] = {"up": True, **node.known, "cut": node.known["base"]}
+        change["vote"], change["leader"] = self._place(hard.voted_for), -1
+        change["add"] = [(entry.term, entry_label(entry, self.name_of)) for entry in entries]
+        self._clock(node, change)
+        details: tuple[Phrase, ...] = (("its disk is empty, term {0}", hard.current_term),)
+        if record.entries:
+            details = (("entries on its disk: {0}; term {1}", len(record.entries), hard.current_term),)
+        return StepView(
+            record.time_ns, node.place, "start", MILESTONE, "starts", details, (), change, mismatch=mismatch
+        )
+
+    def _step(self, position: int, record: Step) -> StepView:
+        node = self.nodes[record.node]
+        mismatch = self._repeat(position, record)
+        node.state = self.replay.states.get(record.node)
+        event, effects = record.event, record.effects
+        applied = getattr(event, "index", 0) if type(event).__name__ == "Applied" else 0
+        now = node.facts(effects, applied)
+        lines = consequences(effects, self.name_of, node.known, now)
+        if self.foreign and isinstance(event, Receive) and event.message.term < node.known["term"]:
+            lines.insert(0, ("that was in term {0}", event.message.term))
+        refused = tuple([refusal_text(refusal, self.name_of) for refusal in effects.refusals])
+        change = self._change(node, effects, now)
+        node.known = now
+        flight = self._arrival(event.message) if isinstance(event, Receive) else -1
+        sent = self._departures(node, record)
+        weight = self._weight(record, change, sent, lines)
+        if not node.up:  # a trace that begins in the middle of a life
+            node.up = change["up"] = True
+        self._clock(node, change)
+        return StepView(
+            record.time_ns, node.place, type(event).__name__.lower(), weight,
+            self._headline(record, change), tuple(lines), refused, change, flight, mismatch,
+        )  # fmt: skip
+
+    def _headline(self, record: Step, change: dict[str, Any]) -> Phrase:
+        if isinstance(record.event, Tick) and change.get("role") in (Role.PRE_CANDIDATE, Role.CANDIDATE):
+            return "its election clock runs out"
+        return event_text(record.event, self.name_of)
+
+    def _repeat(self, position: int, record: Start | Step) -> str:
+        """Replay a record through the core; returns how it differs, "" when it does not."""
+        if self.foreign:
+            return ""
+        known = record.node in self.replay.states
+        found = self.replay.apply(position, record)
+        self.repeated += found is None and known and isinstance(record, Step)
+        self.differing += found is not None
+        return "" if found is None else f"{found.what}: {found.text}"
+
+    def _change(self, node: _Node, effects: Effects, now: dict[str, int]) -> dict[str, Any]:
+        change: dict[str, Any] = {name: value for name, value in now.items() if value != node.known[name]}
+        for name in ("vote", "leader"):
+            if name in change:
+                change[name] = self._place(now[name])
+        if effects.install is not None:
+            change["cut"] = effects.install.index
+        if effects.entries:
+            change["cut"] = effects.entries[0].index - 1
+            change["add"] = [(entry.term, entry_label(entry, self.name_of)) for entry in effects.entries]
+            node.last_index = effects.entries[-1].index
+        return change
+
+    def _place(self, node: int) -> int:
+        return self.nodes[node].place if node in self.nodes else -1
+
+    def _clock(self, node: _Node, change: dict[str, Any]) -> None:
+        """The election clock: ticks since a leader was heard, and how many start a campaign."""
+        state = node.state
+        if state is not None:
+            leads = state.role == Role.LEADER
+            clock = (0, 0) if leads else (state.election_elapsed, state.election_timeout)
+            if clock != node.clock:
+                node.clock = clock
+                change["clock"] = clock
+
+    def _arrival(self, message: Message) -> int:
+        waiting = self.under_way.get(_key(message))
+        if not waiting:
+            return -1
+        # Where losses are not told of, an equal one that left earlier has been lost.
+        flight = waiting.popleft() if self.complete else waiting.pop()
+        self.ways[self.flights[flight].sender, self.flights[flight].to].pop(flight)
+        self.flights[flight] = msgspec.structs.replace(self.flights[flight], arrived=len(self.steps))
+        return flight
+
+    def _departures(self, node: _Node, record: Step) -> int:
+        """Let messages leave; returns how many did."""
+        effects = record.effects
+        leaving: list[Message] = []
+        if isinstance(record.event, Persisted):
+            leaving += node.held
+            node.held, node.unsynced = [], False
+        if effects.entries:
+            node.unsynced = True
+        leaving += effects.send
+        if node.unsynced:
+            node.held += effects.send_after_persist
+        else:
+            leaving += effects.send_after_persist
+        for message in leaving:
+            if message.to not in self.nodes:
+                continue
+            key, to = _key(message), self.nodes[message.to].place
+            self.under_way.setdefault(key, deque()).append(len(self.flights))
+            self.ways.setdefault((node.place, to), {})[len(self.flights)] = key
+            kind = _KINDS[type(message).__name__]
+            self.flights.append(Flight(node.place, to, len(self.steps), -1, kind, message_text(message)))
+        return len(leaving)
+
+    def _weight(self, record: Step, change: dict[str, Any], sent: int, lines: list[Phrase]) -> int:
+        if change.keys() & {"role", "term", "leader", "up", "seat", "joint"} or record.effects.install:
+            return MILESTONE
+        if lines or record.effects.refusals or change.keys() - {"clock", "applied", "base"}:
+            return NEWS
+        if isinstance(record.event, Tick) and not sent:
+            return QUIET
+        if isinstance(record.event, _ORDERS):
+            return NEWS
+        if isinstance(record.event, Receive):
+            message = record.event.message
+            beat = isinstance(message, HeartbeatRequest | HeartbeatReply)
+            if self.foreign:  # as in figure 2
+                beat = isinstance(message, AppendRequest) and not message.entries
+            return CHATTER if beat or not sent else NEWS
+        return CHATTER
+
+
+#: Events that somebody wanted, and what became of them.
+_ORDERS = ProposeConfChange | TransferLeader | SnapshotReady | SnapshotInstalled | SnapshotSent | Unreachable
+
+_KINDS = {
+    "VoteRequest": "vote", "VoteReply": "vote+", "AppendRequest": "append", "AppendReply": "append+",
+    "HeartbeatRequest": "beat", "HeartbeatReply": "beat+", "ProposeRequest": "propose",
+    "ReadIndexRequest": "read", "ReadIndexReply": "read+", "SnapshotRequest": "snapshot",
+    "TransferRequest": "transfer", "TimeoutNow": "transfer",
+}  # fmt: skip
+
+
+def _natural(name: str) -> list[tuple[int, str]]:
+    """Orders n2 before n10."""
+    return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", name)]
+
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def _key(message: Message) -> bytes:
+    return _encode(message)

@@ -1,0 +1,1 @@
+"""Checkers that run inside a simulation: safety, durability, liveness, convergence and determinism."""

@@ -1,0 +1,66 @@
+"""Power cuts that do not happen: what a start would make of the disk if the power went in this sync.
+
+A member that falls costs a run a second or two, and few fall just while a record is being written. So now
+and then, as a sync begins, a power cut is drawn on a copy: none, all or any sectors of what is not synced are
+kept, and new names with them or not. Then the log is read, and compared with the database, by the code of a
+start.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import random
+
+from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta
+from tercet.core.raft.types import HardState, SnapshotMeta
+from tercet.core.wal import recover
+from tercet.net.config import wal_folder
+from tercet.net.startup.reconcile import is_void
+
+from ..world.backend_inode import BackendInode
+from ..world.disk import CUT_MODES, SimDisk
+
+__all__ = ["Start", "imagine_a_fall"]
+
+
+class Start:
+    """What a member would start from."""
+
+    def __init__(self, hard_state: HardState, terms: dict[int, int], applied: int) -> None:
+        self.hard_state = hard_state
+        self._terms = terms  # by index, of the entries in the log
+        self._applied = applied  # the last entry whose result is in the database
+
+    def holds(self, index: int, term: int) -> bool:
+        """The entry is in the log, or what it did in the database."""
+        return index <= self._applied or self._terms.get(index) == term
+
+    def __str__(self) -> str:
+        term, vote = self.hard_state.current_term, self.hard_state.voted_for
+        return f"term {term}, a vote for {vote:x}, and entries up to {max([self._applied, *self._terms])}"
+
+
+def imagine_a_fall(disk: SimDisk, data_dir: str, rng: random.Random) -> Start:
+    """Draw a power cut that changes nothing, and start from what it leaves.
+
+    Raises:
+        Corruption: the member would refuse to start.
+    """
+    files = disk.names(synced=rng.random() < 0.5)
+    mode, folder = rng.choice(CUT_MODES), wal_folder(data_dir)
+    segments = [
+        (posixpath.basename(path), files[path].after_power_cut(mode, rng))
+        for path in sorted(files)
+        if path.endswith(".wal") and posixpath.dirname(path) == folder
+    ]
+    found, meta = recover(segments, None), _meta(files.get(posixpath.join(data_dir, "member", "backend")))
+    void = is_void(found, meta)
+    terms = {} if void else {entry.index: entry.term for entry in found.entries}
+    return Start(found.hard_state, terms, meta.index)
+
+
+def _meta(inode: object) -> Meta:
+    if isinstance(inode, BackendInode) and (bucket := inode.durable_state.get(META_BUCKET)) is not None:
+        if (row := bucket.rows.get(META_KEY)) is not None:
+            return decode_meta(row)
+    return Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))

@@ -1,0 +1,161 @@
+"""Apply a run's log in two other interpreters, and name the first command that does not do the same in both.
+
+They differ in all that a command must not look at: the order of sets, the clock, chance, and what it may have
+kept outside of its fields. When something differs, more twins that differ in one of these tell in which.
+Twins stay for the next run; they end with this process.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from functools import cache
+from inspect import getsourcefile
+from typing import Final, NamedTuple
+
+from tercet.core.auth.commands import AS_USER, unwrap
+from tercet.core.command import HEADER, Command
+from tercet.core.raft.state import RaftState
+from tercet.core.raft.types import Effects, Entry, EntryKind
+from tercet.core.statemachine.batch import calls_in
+from tercet.core.statemachine.definition import Definition
+from tercet.core.wire.proto import machines_pb2 as rpc
+
+from .replay_process import Doing, Place, Task, receive, send
+
+__all__ = ["CommittedLog", "find_chance"]
+
+
+class _Circumstances(NamedTuple):
+    hash_seed: int = 1
+    clock: float = 1.6e9
+    twice: bool = False
+    number: int = 0  # tells twins apart that are alike in all else
+
+
+_USUAL: Final = _Circumstances()
+_OTHER: Final = _Circumstances(hash_seed=2, clock=1.7e9 + 0.123, twice=True)
+#: What may make a difference, the broadest first.
+_CAUSES: Final = (
+    (_Circumstances(number=1), "it draws by chance, or looks at something outside"),
+    (_Circumstances(clock=_OTHER.clock), "it reads the clock"),
+    (_Circumstances(twice=True), "it keeps something outside of its fields"),
+    (_Circumstances(hash_seed=2), "it depends on the order of a set, or on hash()"),
+)
+#: Commands that no machine of users meets: twins need not carry them out.
+_APART: Final = frozenset({
+    Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
+    Command.LEASE_REVOKE, Command.LEASE_CHECKPOINT, Command.LEASE_EXPIRE, Command.V2_WRITE, Command.V2_EXPIRE,
+    Command.CAPTURE_STATE,
+})  # fmt: skip
+
+
+class CommittedLog:
+    """The entries that members of a simulated cluster were told to apply; a ``cluster.StepListener``."""
+
+    def __init__(self) -> None:
+        self._entries: dict[int, Entry] = {}
+
+    def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        if isinstance(effects, Effects):
+            for entry in effects.committed:
+                self._entries.setdefault(entry.index, entry)
+
+    def entries(self) -> list[Entry]:
+        """From the first one on, without a gap."""
+        found: list[Entry] = []
+        while (entry := self._entries.get(len(found) + 1)) is not None:
+            found.append(entry)
+        return found
+
+
+def find_chance(machines: Sequence[Definition], entries: Sequence[Entry]) -> str:
+    """Which command is not a function of its arguments and fields, and why; "": none that was called.
+
+    Classes that are defined within functions cannot be found by a twin, and are left out.
+    """
+    places = tuple(_place(one) for one in machines if "<locals>" not in one.machine.__qualname__)
+    if len(places) < len(machines) or not any(_calls_in(entry) for entry in entries):
+        return ""
+    entries = [
+        Entry(entry.term, entry.index, b"") if entry.data and entry.data[0] in _APART else entry
+        for entry in entries
+    ]
+    usual = _twin(_USUAL, places).apply(entries)
+    index = _first_difference(usual, _twin(_OTHER, places).apply(entries))
+    if index is None:
+        return ""
+    why = next(
+        (
+            text for circumstances, text in _CAUSES
+            if _first_difference(usual, _twin(circumstances, places).apply(entries)) is not None
+        ),
+        "what it does depends on several things at once",
+    )  # fmt: skip
+    runs = _calls_in(next(entry for entry in entries if entry.index == index))
+    calls = {f"{run.machine}.{run.method}": run.arguments[0] or "[]" for run in runs}
+    what = " or ".join(f"{name} with {arguments}" for name, arguments in calls.items()) or "an upgrade"
+    return (
+        f"{what} (entry {index}) does not do the same on every member: {why}."
+        " A command may look at its arguments and fields only: let its caller pass in what else it needs"
+    )
+
+
+def _place(definition: Definition) -> Place:
+    machine = definition.machine
+    return Place(machine.__module__, getsourcefile(machine) or "", machine.__qualname__)
+
+
+def _calls_in(entry: Entry) -> Sequence[rpc.Calls]:
+    if entry.kind != EntryKind.NORMAL or len(entry.data) < HEADER.size:
+        return []
+    kind, payload = entry.data[0], entry.data[HEADER.size :]
+    if kind == AS_USER:
+        _, kind, payload = unwrap(payload)
+    return calls_in(rpc.CallRequest.FromString(payload)) if kind == Command.MACHINE_CALL else []
+
+
+def _first_difference(one: Iterable[Doing], other: Iterable[Doing]) -> int | None:
+    """The index of the first entry that did not do the same."""
+    ours, theirs = {doing[0]: doing for doing in one}, {doing[0]: doing for doing in other}
+    return min((index for index in ours | theirs if ours.get(index) != theirs.get(index)), default=None)
+
+
+class _Twin:
+    """A twin, as a process."""
+
+    def __init__(self, circumstances: _Circumstances, places: tuple[Place, ...]) -> None:
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "tercet.sim.checkers.replay_process"],
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            env={**os.environ, "PYTHONHASHSEED": str(circumstances.hash_seed)},
+        )  # fmt: skip
+        path = [os.getcwd(), *(folder for folder in sys.path if folder)]
+        self._send(Task(path, list(places), circumstances.clock, circumstances.twice))
+
+    def _send(self, value: object) -> None:
+        assert self._process.stdin is not None
+        send(self._process.stdin, value)
+
+    def end(self) -> None:
+        """Let it end."""
+        self._process.communicate()
+
+    def apply(self, entries: Sequence[Entry]) -> list[Doing]:
+        """What these entries did to users' machines."""
+        self._send(entries)
+        assert self._process.stdout is not None
+        found: list[Doing] | None = receive(self._process.stdout, list[Doing])
+        if found is None:
+            raise RuntimeError(f"a twin of the machines ended with status {self._process.wait()}; see above")
+        return found
+
+
+@cache
+def _twin(circumstances: _Circumstances, places: tuple[Place, ...]) -> _Twin:
+    twin = _Twin(circumstances, places)
+    atexit.register(twin.end)
+    return twin

@@ -1,0 +1,114 @@
+"""What a member would find on its disk if the power went now and everything unsynced were lost.
+
+Read with the code that a start uses, from the durable bytes alone, and each record once: a look costs little
+when little is new.
+"""
+
+from __future__ import annotations
+
+import posixpath
+
+from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, decode_meta
+from tercet.core.raft.types import HardState
+from tercet.core.wal import HEADER_BYTES, Position, Record, decode_header, read_record
+from tercet.net.config import wal_folder
+
+from ..world.backend_inode import BackendInode, State
+from ..world.disk import SimDisk
+from ..world.inode import Inode
+
+__all__ = ["DurableMember"]
+
+
+class DurableMember:
+    """The durable half of a member's data directory: its log, and how far its database has come."""
+
+    def __init__(self, disk: SimDisk, data_dir: str) -> None:
+        self._disk = disk
+        self._folder = wal_folder(data_dir)
+        self._backend = posixpath.join(data_dir, "member", "backend")
+        self._rows: State | None = None
+        self.meta: Meta | None = None  # of the database; None: it is empty
+        self._forget()
+
+    def _forget(self) -> None:
+        self.hard_state = HardState()
+        self.base: tuple[int, int] | None = None  # index and term where the log began anew
+        self.first = 1  # index of the first of ``terms``
+        self.terms: list[int] = []  # of the entries
+        self._read: list[Inode] = []  # the segments so far; the last may go on
+        self._position = Position(0, 0, 0)
+
+    @property
+    def last(self) -> int:
+        """The last entry of the log, or the one it goes on after."""
+        return self.first + len(self.terms) - 1
+
+    def term_at(self, index: int) -> int:
+        """The term of an entry in the log; 0 when it is not there."""
+        place = index - self.first
+        return self.terms[place] if 0 <= place < len(self.terms) else 0
+
+    def look(self) -> None:
+        """Learn what has become durable since the last time.
+
+        Raises:
+            Corruption: the log or the database could not be read by a start, either.
+        """
+        inode = self._disk.durable_file(self._backend)
+        if isinstance(inode, BackendInode) and inode.durable_state is not self._rows:
+            self._rows = inode.durable_state
+            bucket = self._rows.get(META_BUCKET)
+            row = None if bucket is None else bucket.rows.get(META_KEY)
+            self.meta = None if row is None else decode_meta(row)
+        segments = self._disk.durable_folder(self._folder, ".wal")
+        if [inode for _, inode in segments[: len(self._read)]] != self._read:
+            self._forget()  # the first were let go: what is left must do without them
+        for name, inode in segments[max(0, len(self._read) - 1) :]:
+            self._read_on(name, inode)
+
+    def _read_on(self, name: str, inode: Inode) -> None:
+        data = inode.durable_bytes()
+        if not self._read or self._read[-1] is not inode:
+            header = decode_header(name, data)
+            self._read.append(inode)
+            self._position = Position(header.seed, HEADER_BYTES, header.previous_crc)
+        while (found := read_record(name, data, self._position)) is not None:
+            record, self._position = found
+            self._take(record)
+
+    def _take(self, record: Record) -> None:
+        if record.hard_state is not None:
+            self.hard_state = record.hard_state
+        if record.base is not None:
+            self.base, self.first = record.base, record.base[0] + 1
+            self.terms.clear()
+        if record.entries:
+            first = record.entries[0].index
+            if not self.terms or first < self.first:  # what it replaces may begin in a segment that is gone
+                self.first = first
+                self.terms.clear()
+            del self.terms[first - self.first :]
+            self.terms += [entry.term for entry in record.entries]
+
+    def __str__(self) -> str:
+        term, vote = self.hard_state.current_term, self.hard_state.voted_for
+        return f"term {term}, a vote for {vote:x}, and entries {self.first} to {self.last}"
+
+    def problem(self) -> str:
+        """Why a start would refuse what there is (``net.startup.reconcile``); "" when it would not."""
+        meta = self.meta
+        if self.base is not None and self.base[0] > (0 if meta is None else meta.index):
+            there = "nothing" if meta is None else f"entry {meta.index}"
+            return f"its log goes on after entry {self.base[0]}, its database has come to {there}"
+        if meta is None or (meta.installed and self.base != (meta.index, meta.term)):
+            return ""  # nothing but the log counts, or the log is about to be void
+        if self.terms and self.first > meta.base_index + 1:
+            return f"its log begins with entry {self.first}, its database needs it after {meta.base_index}"
+        if self.last < meta.index and (self.terms or meta.index > (self.base or (meta.base_index,))[0]):
+            return f"its log ends with entry {self.last}, its database with {meta.index}"
+        return ""
+
+    def holds(self, index: int, term: int) -> bool:
+        """A start would bring this entry back, or a snapshot that stands for it."""
+        return self.term_at(index) == term or (self.meta is not None and index <= self.meta.index)

@@ -1,0 +1,1 @@
+"""The discrete-event engine: virtual time, seeded task scheduling and the escape guard."""

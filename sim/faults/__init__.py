@@ -1,0 +1,1 @@
+"""Fault injection: the fault catalog, injectors, the nemesis and randomized knobs."""

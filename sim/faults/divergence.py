@@ -1,0 +1,99 @@
+"""Check the corruption check: it raises no alarm in a correct run, and it raises one for a diverged member.
+
+``FalseAlarmChecker`` watches every run. ``alarm_drill`` runs after all other checks have passed, because it
+damages one member on purpose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Final
+
+from msgspec.structs import replace
+
+from tercet.core.auth.values import Role, User
+from tercet.core.machine import Alarm, Machine
+from tercet.core.raft.state import RaftState
+from tercet.core.raft.types import Applied
+from tercet.core.v2.values import Node as V2Node
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.node.node import Node
+
+from ..cluster import Cluster
+from ..engine.seeds import stream
+
+__all__ = ["DIVERGENCES", "FalseAlarmChecker", "alarm_drill", "corrupt_members"]
+
+_DRILL_SECONDS: Final = 30.0
+_POLL_SECONDS: Final = 0.25
+_NAME: Final = "diverged"
+_ID: Final = 0xD1FF
+_NODE: Final = V2Node(key=f"/{_NAME}", value="")
+
+
+def _rename_members(machine: Machine) -> None:
+    members, removed = machine.members.dump()
+    machine.members.load([replace(member, name=_NAME) for member in members], removed)
+
+
+#: Changes of one member's memory that work in any state, by the component that the check must report.
+DIVERGENCES: Final[Mapping[str, Callable[[Machine], object]]] = MappingProxyType({
+    "leases": lambda machine: machine.lessor.grant(_ID, 3600),
+    "alarms": lambda machine: setattr(machine, "alarms", (*machine.alarms, Alarm(_ID, rpc.NONE))),
+    "versions": lambda machine: setattr(machine.versions, "cluster", f"{machine.cluster_version}-{_NAME}"),
+    "members": _rename_members,
+    "removed members": lambda machine: machine.members.removed.update({_ID: None}),
+    "auth": lambda machine: setattr(machine.auth, "revision", machine.auth.revision + 1),
+    "auth users": lambda machine: machine.auth.users.update({_NAME: User(_NAME, b"", (), True)}),
+    "auth roles": lambda machine: machine.auth.roles.update({_NAME: Role(_NAME)}),
+    "v2 index": lambda machine: machine.v2.count(1),
+    "v2 keys": lambda machine: machine.v2.tree.put(_NODE, 0),
+    "v2 auth": lambda machine: machine.v2.secrets.put(_NODE, 0),
+    "state machine versions": lambda machine: machine.custom.in_force.update({_NAME: 1}),
+})  # fmt: skip
+
+
+def corrupt_members(machine: Machine) -> list[int]:
+    """Return the IDs of the members with a CORRUPT alarm; 0 stands for the whole cluster."""
+    return [alarm.member for alarm in machine.alarms if alarm.kind == rpc.CORRUPT]
+
+
+class FalseAlarmChecker:
+    """A ``cluster.StepListener`` that records the first CORRUPT alarm in ``broken``.
+
+    Either members have diverged or the alarm is false. Both are bugs.
+
+    Args:
+        node_of: Returns the node that started last on a host, or None.
+    """
+
+    def __init__(self, node_of: Callable[[str], Node | None]) -> None:
+        self.broken = ""
+        self._node_of = node_of
+
+    def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        if type(event) is Applied and not self.broken and (node := self._node_of(name)) is not None:
+            if members := corrupt_members(node.machine):
+                self.broken = f"data differ: CORRUPT alarm for member {members[0]:x} at entry {event.index}"
+
+
+async def alarm_drill(cluster: Cluster) -> str:
+    """Make one member of a healthy cluster diverge, and return a problem unless it gets the CORRUPT alarm.
+
+    The seed selects the member and the component. The cluster needs at least three voters and the periodic
+    corruption check. Returns "" on success.
+    """
+    sim, rng = cluster.sim, stream(cluster.sim.seed, "divergence")
+    name, component = rng.choice(cluster.names), rng.choice(list(DIVERGENCES))
+    node = cluster.nodes[name]
+    while node.applies_in_steps:
+        await sim.sleep(_POLL_SECONDS)
+    DIVERGENCES[component](node.machine)
+    deadline = sim.now + _DRILL_SECONDS
+    while not (found := corrupt_members(node.machine)) and sim.now < deadline:
+        await sim.sleep(_POLL_SECONDS)
+    if found == [node.member_id]:
+        return ""
+    alarm = f"the CORRUPT alarm names member {found[0]:x}" if found else "no CORRUPT alarm was raised"
+    return f"data differ: the simulator changed the component '{component}' on {name}, but {alarm}"

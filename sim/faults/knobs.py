@@ -1,0 +1,207 @@
+"""Sizes at which code changes its way, drawn small: pages, chunks, batches, queues, windows, patience.
+
+What happens with a thousand keys or a megabyte is code like any other, but no simulated run has so much. So
+each seed makes some of these sizes small, and a run of seconds comes to the second page, the full queue, the
+snapshot in many chunks, the transfer that is given up. None of them may change what a client is told, only
+how the members get there.
+
+A size is known by its name: a field of ``MemberConfig``, ``limits.`` and one of its ``limits``, or a module
+of ``core`` or ``net`` and its constant. Constants stay plain constants, which cost production nothing:
+``in_force`` puts others in their place for the length of a run, as ``sim.engine.escape_guard`` does with
+clocks.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from importlib import import_module
+from types import MappingProxyType, ModuleType
+from typing import Any, Final, TypeAlias
+
+from tercet.core.suggest import no_such
+from tercet.net.config import MemberConfig
+
+from ..engine.seeds import stream
+
+__all__ = ["LIMIT", "MEMBER_SIZES", "SIZES", "Sizes", "draw_sizes", "holders", "in_force", "member_options"]
+
+#: By name, only what is not as usual.
+Sizes: TypeAlias = Mapping[str, int]
+
+#: What names of ``MemberConfig.limits`` begin with.
+LIMIT: Final = "limits."
+
+#: What every run of seconds needs small: to let its log go, send snapshots, read values back from disk.
+MEMBER_SIZES: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
+    "wal_segment_bytes": (16_384, 65_536, 262_144, 1_048_576),
+    "snapshot_count": (20, 50, 100, 300, 100_000),
+    "snapshot_catchup_entries": (3, 20, 50),
+    "resident_value_bytes": (4_096,),
+    "compaction_batch_limit": (2, 20, 1_000),
+})  # fmt: skip
+
+#: Name -> the small values to draw from.
+SIZES: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
+    **MEMBER_SIZES,
+    "wal_segment_bytes": (4_096, 16_384, 65_536, 262_144, 1_048_576),
+    "snapshot_count": (5, 20, 50, 100, 300, 100_000),
+    "max_inflight_bytes": (3_000, 20_000),
+    "max_uncommitted_bytes": (20_000,),
+    "limits.max_append_bytes": (1_000, 4_000),
+    "limits.max_append_entries": (5, 20),
+    "limits.max_inflight_appends": (3, 10),
+    "limits.apply_gap": (200,),
+    "limits.inbox_messages": (600,),  # more than are under way to one member
+    "limits.propose_bytes": (100, 2_000),
+    "limits.stream_queue_bytes": (500, 5_000),
+    "limits.pause_bytes": (2_000,),
+    "limits.max_unread_bytes": (200, 4_000),
+    "limits.stream_window": (300, 5_000),
+    "core.etcd.snapshot._ENTRIES_PER_STEP": (2, 20),
+    "core.mvcc.chunks.CHUNK_BYTES": (200, 3_000),
+    "core.mvcc.chunks.CHUNK_RECORDS": (1, 3, 20),
+    "core.mvcc.evaluate._STEP_BYTES": (100, 2_000),
+    "core.mvcc.history.LONG": (2, 5),
+    "core.mvcc.key_index._SORTED_AT_ONCE": (16,),
+    "core.mvcc.incremental.FIRST_BATCH": (1,),
+    "core.mvcc.incremental.PAGE_BYTES": (100, 2_000),
+    "core.mvcc.incremental.PAGE_KEYS": (1, 3, 10),
+    "core.mvcc.store._TRIM_RECORDS": (1, 5),
+    "core.v2.store.EVENTS_KEPT": (10, 50, 200),
+    "core.wire.http2.send._BURST_BYTES": (100, 2_000),
+    "core.wire.peer.BATCH_BYTES": (100, 2_000),
+    "net.world.HEARD_BYTES": (200, 1_500),
+    "net.client.rpc.framing.CONNECTION_WINDOW": (70_000,),
+    "net.client.rpc.framing.STREAM_WINDOW": (400, 2_000),
+    "net.node.apply.CHUNK": (1, 3, 20),
+    "net.node.apply.CHUNK_EVENTS": (1, 10),
+    "net.node.forwarded_proposals.KEPT_MAX": (1, 5),
+    "net.node.forwarded_proposals.KEPT_SECONDS": (1,),
+    "net.node.read_index.ROUNDS_IN_FLIGHT": (1,),
+    "net.peers.channel.PENDING_BYTES_MAX": (50_000,),
+    "net.peers.channel.RECEIVE_BYTES": (200, 1_500),
+    "net.peers.snapshot_receive.COMMIT_CHUNKS": (1, 2),
+    "net.peers.snapshot_receive.SILENCE_SECONDS": (1, 3),
+    "net.peers.snapshot_send.ATTEMPTS_MAX": (1, 2),
+    "net.peers.snapshot_send.CHUNK_BYTES": (500, 3_000),
+    "net.peers.snapshot_send.SENDINGS_MAX": (1,),
+    "net.peers.snapshot_send.SILENCE_SECONDS": (2, 3),
+    "net.peers.snapshot_send.VERDICT_SECONDS": (2, 10),
+    "net.peers.snapshot_send.WINDOW_CHUNKS": (1, 2),
+    "net.peers.transport.CONNECT_SECONDS": (1,),
+    "net.server.gateway.json_stream.PIECE_BYTES": (50, 500),
+    "net.server.grpc.connection._PIECE_BYTES": (50, 1_000),
+    "net.server.grpc.connection._READ_BYTES": (200, 1_500),
+    "net.server.services.lease._LISTED_IN_A_TURN": (1, 3),
+    "net.server.services.base._LONG_BYTES": (50, 500),
+    "net.server.services.snapshots.SNAPSHOT_CHUNK_BYTES": (500,),
+    "net.server.services.watch._SENT_IN_A_TURN": (1, 3),
+    "net.server.services.watch_hub._MANY_EVENTS": (1, 10),
+    "net.server.services.watcher.CHUNK_BYTES": (50, 500),
+    "net.server.services.watcher._MAX_PENDING": (1, 5),
+    "net.server.services.watcher._MAX_PENDING_BYTES": (100, 1_000),
+    "net.server.services.watcher._READ_EVENTS": (1, 5),
+    "net.server.read_scheduler.BEGUN_MAX": (1, 3),
+    "net.server.read_scheduler.TURN_BYTES": (100, 4_000),
+    "net.server.v2.keys.LONG_NODES": (3,),
+    "net.storage.record_chunks._REWRITES": (1, 3),
+    "net.storage.committer.KEPT_BYTES": (2_000,),
+    "net.storage.committer.RELEASE_BYTES": (8_000,),
+    "net.storage.committer._SETTLED_AT_ONCE": (1, 10),
+    "net.storage.wal._SMALL_RECORD": (100, 600),
+    "net.storage.wal._ZERO_AHEAD": (512, 4_096),
+    "net.background.lease_expiry._CHECKPOINTS_PER_SWEEP": (1, 3),
+    "net.background.lease_expiry._EXPIRED_PER_SWEEP": (10,),
+    "net.background.v2_expiry._EXPIRED_AT_ONCE": (1, 3),
+    "net.background.v2_expiry._STALE_MAX": (1, 10),
+    "sim.world.connection.CAPACITY": (1_000, 8_000, 40_000),  # so that a message is often taken in parts
+})  # fmt: skip
+
+#: How often those are small that every snapshot meets (otherwise one of a simulated run is a single chunk),
+#: and those that decide between two ways of doing the same.
+_OFTEN: Final[Mapping[str, float]] = MappingProxyType({
+    "core.mvcc.incremental.PAGE_KEYS": 0.4,
+    "net.peers.snapshot_receive.COMMIT_CHUNKS": 0.7,
+    "net.peers.snapshot_send.CHUNK_BYTES": 0.8,
+    "net.peers.snapshot_send.VERDICT_SECONDS": 1.0,  # a receiver that fell is not waited for beyond the run
+    "net.peers.snapshot_send.WINDOW_CHUNKS": 0.5,
+    "net.server.services.watcher._MAX_PENDING": 0.3,
+    "net.server.v2.keys.LONG_NODES": 0.4,
+    "sim.world.connection.CAPACITY": 0.4,
+})  # fmt: skip
+#: How many of the sizes beyond ``MEMBER_SIZES`` a run has small; one of these for each seed.
+_SHARES: Final = (0.0, 0.05, 0.15, 0.4)
+
+
+def draw_sizes(seed: int) -> dict[str, int]:
+    """The sizes of a run, a function of its seed; what is not in there is as usual."""
+    rng = stream(seed, "sizes")
+    share = rng.choice(_SHARES)
+    found = {}
+    for name, small in SIZES.items():
+        drawn, value = rng.random(), rng.choice(small)
+        if drawn < max(share, _OFTEN.get(name, 0.0)) or name in MEMBER_SIZES:
+            found[name] = value
+    return found
+
+
+def member_options(sizes: Sizes) -> dict[str, Any]:
+    """All fields of ``MemberConfig`` that sizes decide: those that ``sizes`` do not name are as usual."""
+    usual = MemberConfig()
+    options: dict[str, Any] = {
+        name: sizes.get(name, getattr(usual, name)) for name in SIZES if "." not in name
+    }
+    options["limits"] = {
+        name.removeprefix(LIMIT): value for name, value in sizes.items() if name.startswith(LIMIT)
+    }
+    return options
+
+
+@contextmanager
+def in_force(sizes: Sizes) -> Iterator[None]:
+    """Give the constants among them these values, in this process, while the body runs.
+
+    Raises:
+        ValueError: there is no such size; nothing was changed.
+    """
+    if unknown := [name for name in sizes if name not in SIZES]:
+        raise ValueError(no_such("size", unknown[0], SIZES))
+    usual = _usual_constants()
+    chosen = {name: value for name, value in sizes.items() if name in usual}
+    _bind(chosen)
+    try:
+        yield
+    finally:
+        _bind({name: usual[name] for name in chosen})
+
+
+def _bind(constants: Sizes) -> None:
+    for name, value in constants.items():
+        for module in holders(name):
+            setattr(module, name.rpartition(".")[2], value)
+
+
+@cache
+def holders(name: str) -> tuple[ModuleType, ...]:
+    """The modules that read a constant: its own, and those that import it by name."""
+    home, _, constant = name.rpartition(".")
+    own = import_module(f"tercet.{home}")
+    if constant.startswith("_"):
+        return (own,)
+    normal = getattr(own, constant)
+    others = [
+        module
+        for path, module in sorted(sys.modules.items())
+        if path.startswith(("tercet.core.", "tercet.net.")) and module is not own
+        and vars(module).get(constant) is normal and constant not in getattr(module, "__all__", ())
+    ]  # fmt: skip
+    return (own, *others)
+
+
+@cache
+def _usual_constants() -> Sizes:
+    names = [name for name in SIZES if "." in name and not name.startswith(LIMIT)]
+    return {name: getattr(holders(name)[0], name.rpartition(".")[2]) for name in names}

@@ -1,1 +1,0 @@
-"""Whether machines of users are deterministic: their log, done again where everything else is different."""

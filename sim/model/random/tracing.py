@@ -1,0 +1,80 @@
+"""A schedule's run as a trace, for ``tercet trace`` and its player.
+
+The bytes are those of ``core.trace``: every step of every node, and a note for each deviation where it
+bites. A trace of a run with a planted bug no longer verifies against the shipped core, and says where.
+"""
+
+from __future__ import annotations
+
+from tercet.core.raft import Effects, Event, RaftState
+from tercet.core.trace import Header, TraceEncoder
+
+from .schedule import Act, Deviation, Schedule, Settings, members_of, what_happens
+from .search import Outcome, replay
+
+__all__ = ["ScheduleRecorder", "trace_schedule"]
+
+_KINDS = {
+    Act.PROPOSE: "client",
+    Act.READ: "client",
+    Act.CRASH: "crash",
+    Act.CRASH_WRITE: "crash",
+    Act.FINALE: "heal",
+}
+
+
+class ScheduleRecorder:
+    """Records a run of a ``World``; ``chunks`` are the trace's bytes so far."""
+
+    def __init__(self, settings: Settings, *, program: str, world: str, comment: str) -> None:
+        self._encoder = TraceEncoder()
+        members = tuple((node, f"n{node}") for node in range(1, settings.nodes + 1))
+        header = Header(program=program, world=world, seed=settings.seed, members=members, comment=comment)
+        self.chunks = [self._encoder.begin(header)]
+        self._cuts: list[tuple[int, str]] = []  # when each is over, and what was said of it
+
+    def step(self, now_us: int, event: Event | None, effects: Effects, state: RaftState) -> None:
+        self._heal(now_us)
+        self.chunks.append(self._encoder.record(now_us * 1000, event, effects, state))
+
+    def say(self, now_us: int, text: str, node: int = 0) -> None:
+        """A note of another kind than a fault, e.g. what was found."""
+        self.chunks.append(self._encoder.note(now_us * 1000, "other", text, node))
+
+    def note(self, now_us: int, deviation: Deviation) -> None:
+        act = Act(deviation.act)
+        node = deviation.node if act not in (Act.PARTITION, Act.FINALE) else 0
+        if act in (Act.DROP, Act.DUPLICATE, Act.DELAY):
+            node = deviation.node // 16
+        kind, text = _KINDS.get(act, "fault"), what_happens(deviation)
+        if act == Act.PARTITION and not deviation.extra:  # drawn, by the words of other worlds
+            text = f"partition {', '.join(f'n{each}' for each in members_of(deviation.node))}"
+            self._cuts.append((now_us + deviation.amount, text))
+        if act == Act.FINALE:
+            self._cuts = [(now_us, text) for _, text in self._cuts]
+        self._heal(now_us)
+        self.chunks.append(self._encoder.note(now_us * 1000, kind, text, node))
+
+    def _heal(self, now_us: int) -> None:
+        for cut in sorted(self._cuts):
+            if cut[0] <= now_us:
+                self._cuts.remove(cut)
+                self.chunks.append(self._encoder.note(cut[0] * 1000, "heal", cut[1]))
+
+
+def trace_schedule(schedule: Schedule, comment: str = "") -> tuple[Outcome, bytes]:
+    """Replay ``schedule`` and record it.
+
+    Args:
+        comment: for the header, e.g. the command that repeats the run.
+
+    Returns:
+        The outcome and the bytes of the trace file; the trace ends where a violation was found.
+    """
+    recorder = ScheduleRecorder(
+        schedule.settings, program="tercet sim explore", world="explored", comment=comment
+    )
+    outcome = replay(schedule, recorder)
+    if not outcome.valid:
+        recorder.say(outcome.virtual_us, f"{outcome.rule}: {outcome.text}")
+    return outcome, b"".join(recorder.chunks)

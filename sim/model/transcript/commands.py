@@ -1,0 +1,425 @@
+"""The language of transcripts: one command a line, a few words each.
+
+A transcript is a list of blocks: comment lines, one or more commands, ``----``, and what they print. Disks
+are instant unless ``disk hold`` says otherwise; messages move only when told.
+
+    cluster 1 2 3 [learners=4,5] [bootstrap=yes] [seed=7] [pre_vote=no] [check_quorum=no] ...
+                                             any other setting of ``Config``, yes or no, or a number;
+                                             bootstrap: the voters are the log's first entry, applied
+    join NODE ...                            new nodes that are members of nothing yet
+    holds NODE TERM ... [in=TERM]            it starts anew with empty entries of these terms, in that term
+    tick NODE [TIMES] | campaign NODE        the second ticks until the timeout has passed
+    propose NODE DATA ... | read NODE CONTEXT
+    change NODE [auto|implicit|explicit] +4 ~5 -1       add a voter, add a learner, remove; or: leave
+    transfer NODE TARGET                     0: to whoever is most up to date
+    compact NODE [KEEP]                      snapshot of what is applied; only KEEP entries stay
+    report FROM->TO ok|failed                how sending the last snapshot ended
+    unreachable NODE MEMBER
+    deliver [FROM->TO] | settle              one message; or all until nothing moves
+                                             FROM->TO#2: the second oldest on that way
+    go [STEPS]                               as time goes by: the oldest message; without one everybody ticks
+                                             until somebody sends
+    drop FROM->TO | duplicate FROM->TO | late FROM->TO       the last: behind all that is under way now
+    lose                                     all messages under way
+    cut NODE ... | cut NODE ... | NODE ... | heal    the second: only between the two sides
+    disk hold NODE | disk release NODE
+    apply hold NODE | apply release NODE     the state machine
+    apply refuse INDEX                       every state machine refuses the change in that entry
+    install hold NODE | install release NODE           loading a snapshot
+    crash NODE | restart NODE | wipe NODE    the last: it starts again, with an empty disk
+    without RULE                             from now on the core lacks a rule
+    log | state | members | progress NODE | digest NODE
+    quietly COMMAND ...                      whatever the command prints is left out
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import TypeAlias
+
+import msgspec
+
+from tercet.core.raft import (
+    Applied,
+    Change,
+    ChangeKind,
+    ConfChange,
+    Config,
+    Entry,
+    EntryKind,
+    HardState,
+    Message,
+    ProgressState,
+    Propose,
+    ProposeConfChange,
+    ReadIndex,
+    Role,
+    SnapshotReady,
+    SnapshotSent,
+    Tick,
+    TransferLeader,
+    Unreachable,
+    encode_conf_change,
+    restart,
+    snapshot_meta,
+    state_digest,
+)
+from tercet.core.suggest import no_such
+
+from .env import Peer, Room
+from .errors import BadCommand
+from .format import change_of, configuration_text, entry_text, message_text
+
+__all__ = ["Transcript", "Without", "no_such_rule", "run_file"]
+
+#: No single command may do more than this, so that a slip cannot run for ever.
+MOST_STEPS = 10_000
+
+
+#: Gives the context in which the core lacks the rule of that name, or raises ``BadCommand``.
+Without: TypeAlias = Callable[[str], AbstractContextManager[None]]
+
+
+def no_such_rule(name: str) -> AbstractContextManager[None]:
+    """The core as it is: every rule holds."""
+    raise BadCommand(f"no rule {name!r} can be taken away here")
+
+
+class Transcript:
+    """Runs commands in a room.
+
+    Args:
+        room: a new one by default.
+        without: for the command of that name; by default no rule can be taken away.
+    """
+
+    def __init__(
+        self,
+        room: Room | None = None,
+        without: Without = no_such_rule,
+    ) -> None:
+        self.room = room or Room()
+        self.settings: dict[str, bool | int] = {}
+        self.lacks: dict[str, None] = {}
+        self._without = without
+        self._commands: dict[str, Callable[[list[str]], None]] = {
+            name.removeprefix("_do_"): getattr(self, name) for name in dir(self) if name.startswith("_do_")
+        }
+
+    def run(self, commands: Iterable[str]) -> str:
+        """Run commands and return what they print; ``ok`` for nothing.
+
+        Raises:
+            BadCommand: a command cannot be done; those before it are.
+        """
+        lines: list[str] = []
+        self.room.lines = lines
+        for command in commands:
+            word, *rest = command.split()
+            printed = len(lines)
+            if word == "quietly" and rest:
+                self._run(command, rest[0], rest[1:])
+                del lines[printed:]
+            else:
+                self._run(command, word, rest)
+        return "\n".join(lines) or "ok"
+
+    @contextmanager
+    def context(self) -> Iterator[None]:
+        """Inside it the core lacks the rules that this transcript took away."""
+        with ExitStack() as stack:
+            for rule in self.lacks:
+                stack.enter_context(self._without(rule))
+            yield
+
+    def _run(self, command: str, word: str, rest: list[str]) -> None:
+        if word not in self._commands:
+            raise BadCommand(no_such("command", word, sorted(self._commands)))
+        with self.context():
+            try:
+                self._commands[word](rest)
+            except BadCommand as problem:
+                raise BadCommand(f"{command!r}: {problem}") from None
+            except (ValueError, IndexError, msgspec.MsgspecError) as problem:
+                raise BadCommand(f"{command!r} is not understood: {problem}") from None
+
+    def _way(self, word: str) -> tuple[int, int]:
+        sender, arrow, to = word.partition("->")
+        if not arrow:
+            raise BadCommand(f"{word!r} names no way; write it as 1->2")
+        return self.room.node(sender), self.room.node(to)
+
+    def _take(self, word: str) -> Message:
+        way, _, place = word.partition("#")
+        return self.room.take(*self._way(way), int(place or 1))
+
+    # --- who there is ---------------------------------------------------------------------------------
+
+    def _do_cluster(self, words: list[str]) -> None:
+        voters = tuple(int(word) for word in words if "=" not in word)
+        given = dict(word.split("=") for word in words if "=" in word)
+        learners = tuple(int(word) for word in given.pop("learners", "").split(",") if word)
+        bootstrap: tuple[Entry, ...] = ()
+        if given.pop("bootstrap", "no") == "yes":
+            change = ConfChange(tuple(Change(ChangeKind.ADD_VOTER, voter) for voter in voters))
+            bootstrap = (Entry(1, 1, encode_conf_change(change), EntryKind.CONF_CHANGE),)
+        for name, value in given.items():
+            if name not in Config.__struct_fields__:
+                raise BadCommand(no_such("setting", name, Config.__struct_fields__))
+            if value not in ("yes", "no") and not value.isdecimal():
+                raise BadCommand(f"{name}={value}: need yes, no or a number")
+        self.settings = {
+            name: value == "yes" if value in ("yes", "no") else int(value) for name, value in given.items()
+        }
+        self.room.clear()
+        self.lacks.clear()
+        for node_id in voters + learners:
+            self._add(node_id, voters, learners, bootstrap)
+
+    def _add(
+        self,
+        node_id: int,
+        voters: tuple[int, ...] = (),
+        learners: tuple[int, ...] = (),
+        bootstrap: tuple[Entry, ...] = (),
+    ) -> None:
+        config = msgspec.convert(
+            {"node_id": node_id, "voters": voters, "learners": learners, **self.settings}, Config
+        )
+        self.room.peers[node_id] = Peer(config, bootstrap)
+        self.room.begin(node_id)
+
+    def _do_join(self, words: list[str]) -> None:
+        for word in words:
+            self._add(int(word))
+
+    def _do_holds(self, words: list[str]) -> None:
+        node_id = self.room.node(words[0])
+        peer = self.room.peers[node_id]
+        terms = [int(word) for word in words[1:] if "=" not in word]
+        peer.entries = [Entry(term, index) for index, term in enumerate(terms, 1)]
+        now = words[-1].removeprefix("in=") if "=" in words[-1] else terms[-1]
+        peer.hard_state = HardState(current_term=int(now))
+        peer.state = restart(peer.config, peer.hard_state, tuple(peer.entries))
+        self.room.begin(node_id)
+
+    def _do_crash(self, words: list[str]) -> None:
+        node_id = self.room.node(words[0])
+        peer = self.room.peers[node_id]
+        self.room.note("crash", f"{self.room.name(node_id)} crashes", node_id)
+        peer.state = None
+        peer.held = peer.held_applied = peer.held_install = None
+
+    def _do_restart(self, words: list[str]) -> None:
+        node_id = self.room.node(words[0])
+        peer = self.room.peers[node_id]
+        peer.state = restart(
+            peer.config, peer.hard_state, tuple(peer.entries), snapshot=peer.snapshot, base_term=peer.base[1]
+        )
+        self.room.begin(node_id)
+
+    def _do_wipe(self, words: list[str]) -> None:
+        for word in words:
+            node_id = self.room.node(word)
+            self.room.note("crash", f"{self.room.name(node_id)} loses its disk", node_id)
+            self._add(node_id)
+
+    # --- what clients, clocks and operators want ----------------------------------------------------------
+
+    def _do_tick(self, words: list[str]) -> None:
+        node_id = self.room.node(words[0])
+        for _ in range(_times(words[1]) if len(words) > 1 else 1):
+            self.room.step(node_id, Tick())
+
+    def _do_campaign(self, words: list[str]) -> None:
+        state = self.room.running(self.room.node(words[0]))
+        self._do_tick([words[0], str(state.election_timeout - state.election_elapsed)])
+
+    def _do_propose(self, words: list[str]) -> None:
+        self.room.step(self.room.node(words[0]), Propose(tuple(word.encode() for word in words[1:])))
+
+    def _do_read(self, words: list[str]) -> None:
+        self.room.step(self.room.node(words[0]), ReadIndex(int(words[1])))
+
+    def _do_change(self, words: list[str]) -> None:
+        self.room.step(self.room.node(words[0]), ProposeConfChange(change_of(words[1:])))
+
+    def _do_transfer(self, words: list[str]) -> None:
+        target = self.room.number(words[1])
+        self.room.step(self.room.node(words[0]), TransferLeader(target))
+
+    def _do_compact(self, words: list[str]) -> None:
+        node_id = self.room.node(words[0])
+        peer = self.room.peers[node_id]
+        peer.snapshot = meta = snapshot_meta(self.room.running(node_id))
+        release = max(meta.index - (int(words[1]) if len(words) > 1 else 0), 0)
+        self.room.step(node_id, SnapshotReady(meta, release))
+        log = self.room.running(node_id).log
+        peer.base = log.base_index, log.base_term
+        peer.entries = [entry for entry in peer.entries if entry.index > log.base_index]
+
+    def _do_report(self, words: list[str]) -> None:
+        sender, to = self._way(words[0])
+        self.room.step(sender, SnapshotSent(to, words[1] == "ok"))
+
+    def _do_unreachable(self, words: list[str]) -> None:
+        self.room.step(self.room.node(words[0]), Unreachable(self.room.node(words[1])))
+
+    # --- messages -------------------------------------------------------------------------------------
+
+    def _do_deliver(self, words: list[str]) -> None:
+        if not words and not self.room.bag:
+            raise BadCommand("no message is under way")
+        self.room.give(self._take(words[0]) if words else self.room.bag.pop(0))
+
+    def _do_settle(self, words: list[str]) -> None:
+        for _ in range(1000):
+            if not self.room.bag:
+                return
+            self.room.give(self.room.bag.pop(0))
+        raise BadCommand("messages without end")
+
+    def _do_go(self, words: list[str]) -> None:
+        for _ in range(_times(words[0]) if words else 1):
+            if self.room.bag:
+                self.room.give(self.room.bag.pop(0))
+            else:
+                self._wait()
+
+    def _wait(self) -> None:
+        """Everybody ticks until somebody has something to say, or nobody has for long."""
+        for _ in range(50):
+            for node_id, peer in self.room.peers.items():
+                if peer.state is not None:
+                    self.room.step(node_id, Tick())
+            if self.room.bag:
+                return
+
+    def _do_drop(self, words: list[str]) -> None:
+        message = self._take(words[0])
+        self.room.lose([message])
+        self.room.lines.append(f"   {message_text(message)} is lost")
+
+    def _do_lose(self, words: list[str]) -> None:
+        self.room.lines.append(f"   {len(self.room.bag)} messages are lost")
+        self.room.lose(self.room.bag)
+        self.room.bag.clear()
+
+    def _do_duplicate(self, words: list[str]) -> None:
+        message = self._take(words[0])
+        self.room.bag[:0] = [message, message]
+
+    def _do_late(self, words: list[str]) -> None:
+        self.room.bag.append(self._take(words[0]))
+
+    def _do_cut(self, words: list[str]) -> None:
+        sides = " ".join(words).split("|")
+        named = [tuple(self.room.node(word) for word in side.split()) for side in sides]
+        self.room.cut, self.room.sides = ((), tuple(named)) if len(named) > 1 else (named[0], ())
+        text = " | ".join(", ".join(map(self.room.name, side)) for side in named)
+        self.room.note("fault", f"{'parted' if len(named) > 1 else 'cut off'}: {text}")
+
+    def _do_heal(self, words: list[str]) -> None:
+        self.room.cut = self.room.sides = ()
+        self.room.note("heal", "all links work")
+
+    # --- disks, state machines, rules ---------------------------------------------------------------------
+
+    def _do_disk(self, words: list[str]) -> None:
+        node_id = self.room.node(words[1])
+        peer = self.room.peers[node_id]
+        if words[0] == "hold":
+            peer.held = []
+            return
+        held, peer.held = peer.held or [], None
+        for effects, term in held:
+            self.room.write(node_id, effects, term)
+
+    def _do_apply(self, words: list[str]) -> None:
+        if words[0] == "refuse":
+            self.room.machine_refuses += (int(words[1]),)
+            return
+        node_id = self.room.node(words[1])
+        peer = self.room.peers[node_id]
+        held, peer.held_applied = peer.held_applied, 0 if words[0] == "hold" else None
+        if held:
+            self.room.step(node_id, Applied(held, self.room.machine_refuses))
+
+    def _do_install(self, words: list[str]) -> None:
+        node_id = self.room.node(words[1])
+        peer = self.room.peers[node_id]
+        held, peer.held_install = peer.held_install, 0 if words[0] == "hold" else None
+        if held:
+            self.room.installed(node_id)
+
+    def _do_without(self, words: list[str]) -> None:
+        rule = " ".join(words)
+        with self._without(rule):
+            self.lacks[rule] = None
+        self.room.note("rule", f"from now on without: {rule}")
+
+    # --- what there is now ------------------------------------------------------------------------------
+
+    def _do_log(self, words: list[str]) -> None:
+        for node_id, peer in self.room.peers.items():
+            log = None if peer.state is None else peer.state.log
+            entries = peer.entries if log is None else log.entries(log.base_index + 1, log.last_index)
+            base = peer.base if log is None else (log.base_index, log.base_term)
+            shown = [f"snapshot {base[0]}/{base[1]}"] if base[0] else []
+            shown += [entry_text(entry) for entry in entries]
+            self.room.lines.append(f"{node_id}: " + (" ".join(shown) or "empty"))
+
+    def _do_state(self, words: list[str]) -> None:
+        for node_id, peer in self.room.peers.items():
+            state = peer.state
+            if state is None:
+                self.room.lines.append(f"{node_id}: down")
+                continue
+            self.room.lines.append(
+                f"{node_id}: {Role(state.role).name.lower()} term={state.current_term} "
+                f"vote={state.voted_for} leader={state.leader_id} "
+                f"last={state.log.last_index} commit={state.commit_index}"
+            )
+
+    def _do_members(self, words: list[str]) -> None:
+        for node_id, peer in self.room.peers.items():
+            text = "down" if peer.state is None else configuration_text(snapshot_meta(peer.state))
+            self.room.lines.append(f"{node_id}: {text}")
+
+    def _do_progress(self, words: list[str]) -> None:
+        state = self.room.running(self.room.node(words[0]))
+        if state.leadership is None:
+            raise BadCommand("only a leader knows what the others hold")
+        for peer in state.leadership.progress:
+            if peer.node_id == state.config.node_id:
+                continue
+            line = f"{peer.node_id}: {ProgressState(peer.state).name.lower()} match={peer.match_index}"
+            line += f" next={peer.next_index}"
+            line += f" in flight={len(peer.inflight)}" if peer.inflight else ""
+            line += " waits" if peer.probe_wait else ""
+            self.room.lines.append(line + ("" if peer.active else " silent"))
+
+    def _do_digest(self, words: list[str]) -> None:
+        self.room.lines.append(state_digest(self.room.running(self.room.node(words[0]))).hex())
+
+
+def _times(word: str) -> int:
+    if not 0 <= int(word) <= MOST_STEPS:
+        raise BadCommand(f"need 0 to {MOST_STEPS} times, got {word}")
+    return int(word)
+
+
+def run_file(text: str) -> str:
+    """Run a whole transcript; the result is the text with every output replaced by today's."""
+    transcript = Transcript()
+    blocks: list[str] = []
+    for block in text.strip().split("\n\n"):
+        lines = block.split("\n")
+        head = lines[: lines.index("----")] if "----" in lines else lines
+        commands = [line for line in head if line and not line.startswith("#")]
+        if not commands:
+            blocks.append("\n".join(head))
+            continue
+        blocks.append("\n".join([*head, "----", transcript.run(commands)]))
+    return "\n\n".join(blocks) + "\n"

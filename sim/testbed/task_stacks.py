@@ -1,0 +1,44 @@
+"""Where tasks wait, in the user's own lines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import PurePath
+
+import trio
+
+from ..world.host import CURRENT_PROCESS
+
+__all__ = ["place_of", "waiting"]
+
+_INNER = ("tercet.", "trio.", "outcome", "contextlib")
+_INSTALLED = "site-packages"
+
+
+def place_of(task: trio.lowlevel.Task) -> str | None:
+    """``work at jobs.py:31``: the innermost line that is not a library's; None: there is none."""
+    found = None
+    for frame, line in task.iter_await_frames():
+        code = frame.f_code
+        inner = frame.f_globals.get("__name__", "").startswith(_INNER) or _INSTALLED in code.co_filename
+        if not inner:
+            found = f"{code.co_name} at {PurePath(code.co_filename).name}:{line}"
+    return found
+
+
+def waiting() -> list[str]:
+    """A line for each task of the hosts' programs, saying where it waits. To be called in a run."""
+    root = trio.lowlevel.current_root_task()
+    return [] if root is None else [line for task in _below(root) if (line := _line(task))]
+
+
+def _line(task: trio.lowlevel.Task) -> str | None:
+    process, place = task.context.get(CURRENT_PROCESS), place_of(task)
+    return None if process is None or place is None else f"{process.host.name} waits in {place}"
+
+
+def _below(task: trio.lowlevel.Task) -> Iterator[trio.lowlevel.Task]:
+    yield task
+    for nursery in task.child_nurseries:
+        for child in sorted(nursery.child_tasks, key=lambda child: child.name):
+            yield from _below(child)

@@ -1,0 +1,51 @@
+"""The trace of all members of a simulated cluster, as it happens."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tercet.core import __version__
+from tercet.core.raft.state import RaftState
+from tercet.core.raft.types import Effects
+from tercet.core.trace import Header, TraceEncoder
+from tercet.net.config import member_id
+
+from .cluster import Cluster
+from .world.world import SimWorld, StepRecorder
+
+__all__ = ["Recording"]
+
+
+class Recording:
+    """Writes one trace of all members, with the faults as notes, in virtual time."""
+
+    def __init__(self, sim: SimWorld, names: tuple[str, ...], sink: Callable[[bytes], None]) -> None:
+        self._engine = sim.engine
+        self._names = names
+        self._encoder = TraceEncoder()
+        self._sink = sink
+
+    def begin(self, cluster: Cluster) -> None:
+        """Write the header; to be called before the members start."""
+        configs = {name: cluster.config(name) for name in self._names}
+        members = [
+            (member_id(c.initial_advertise_peer_urls, c.initial_cluster_token), name)
+            for name, c in configs.items()
+        ]
+        header = Header(
+            program=f"tercet {__version__}", world="simulated", seed=self._engine.seed, members=tuple(members)
+        )
+        self._sink(self._encoder.begin(header))
+
+    def __call__(self, name: str) -> StepRecorder:
+        engine, encoder, sink = self._engine, self._encoder, self._sink
+
+        def step(event: object, effects: object, state: object) -> None:
+            assert isinstance(effects, Effects) and isinstance(state, RaftState)
+            sink(encoder.record(engine.now, event, effects, state))  # type: ignore[arg-type]
+
+        return step
+
+    def note(self, kind: str, text: str) -> None:
+        """Write what happened beside the members' steps."""
+        self._sink(self._encoder.note(self._engine.now, kind, text))

@@ -1,0 +1,1 @@
+"""Simulated implementations of the ``World`` interfaces: hosts, clocks, network and disks."""

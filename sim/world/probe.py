@@ -1,0 +1,86 @@
+"""The ``Probe`` port of a simulated process: keeps what it is told, and crashes at named points."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import trio
+
+from ..engine.engine import SECOND
+from .host import LogLine, Process
+
+__all__ = ["SimProbe"]
+
+#: What a member comes by all the time; the other points are rare.
+_COMMON = frozenset({
+    "keeper.commit.after", "keeper.commit.before", "keeper.scrub.step", "loop.applied", "wal.append.after",
+    "wal.append.before",
+})  # fmt: skip
+#: How far ahead of true time (ns) a fault may hold a program. One that goes on without waiting for anything
+#: comes by a point hundreds of times in one moment, and would stand still for minutes after the fault.
+_AHEAD_MAX: Final = 2 * SECOND
+
+
+class SimProbe:
+    """Records counters and gauges, and on the host log lines; a point may be armed to crash it.
+
+    ``step`` may be set by the harness before the program starts, to record a trace.
+    """
+
+    def __init__(
+        self, process: Process, step: Callable[[object, object, object], None] | None = None
+    ) -> None:
+        self._process = process
+        self._step = step
+        self.counts: dict[str, float] = {}
+        self.gauges: dict[str, float] = {}
+
+    @property
+    def step(self) -> Callable[[object, object, object], None] | None:
+        return self._step and self._tell_step
+
+    def _tell_step(self, event: object, effects: object, state: object) -> None:
+        """Record a step of the core, after checking that the task that started the core took it."""
+        assert self._step is not None
+        process, task = self._process, trio.lowlevel.current_task()
+        if event is None:
+            process.core_task = task
+        elif task is not process.core_task:
+            raise AssertionError(f"{process.host.name} stepped its Raft core from a second task, {task.name}")
+        self._step(event, effects, state)
+
+    @property
+    def lines(self) -> Sequence[LogLine]:
+        """The newest lines of the host's log: virtual ns, level, message, fields."""
+        return self._process.host.lines
+
+    def log(self, level: str, message: str, /, **fields: object) -> None:
+        if self._process.alive and level != "debug":
+            host = self._process.host
+            host.lines.append((host.engine.now, level, message, fields))
+
+    def count(self, metric: str, amount: float = 1.0, /, **labels: str) -> None:
+        self.counts[metric] = self.counts.get(metric, 0.0) + amount
+
+    def gauge(self, metric: str, value: float, /, **labels: str) -> None:
+        self.gauges[metric] = value
+
+    def observe(self, metric: str, value: float, /, **labels: str) -> None:
+        pass
+
+    def point(self, name: str) -> None:
+        process = self._process
+        host = process.host
+        host.count(name)
+        if name in host.stalls and host.stalled_until < host.engine.now + _AHEAD_MAX:
+            host.count("stalled")
+            host.stall(host.stalls[name])
+        if host._armed:
+            host.reached("point")
+            if name not in _COMMON:
+                host.reached("rare-point")
+            host.reached(name)
+        if host.on_rare_point is not None and name not in _COMMON:
+            host.on_rare_point(name)
+        process.check()

@@ -1,0 +1,126 @@
+"""What a class may look like, and the sentence that says what to write instead."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from tercet.core.statemachine.declare import StateMachine, command, query
+from tercet.core.statemachine.definition import definition_of
+
+from .ledger import Bank
+
+
+def test_a_machine_is_an_ordinary_class_in_a_test_of_its_user() -> None:
+    bank, other = Bank(), Bank()
+    assert bank.deposit("ann", 5) == 5
+    assert (bank.total, bank.names(), other.total, other.names()) == (5, ["ann"], 0, [])
+
+
+def test_names_follow_the_class_unless_one_is_given() -> None:
+    class JobQueue(StateMachine): ...
+
+    class Other(StateMachine, name="jobs-2", version=3): ...
+
+    assert (JobQueue.machine_name, Other.machine_name, Other.machine_version) == ("job_queue", "jobs-2", 3)
+
+
+def an_async_query() -> None:
+    class Slow(StateMachine):
+        @query
+        async def read(self) -> int: ...
+
+
+def a_field_without_a_value() -> None:
+    class Bare(StateMachine):
+        value: int
+
+
+def a_shared_dict() -> None:
+    class Shared(StateMachine):
+        jobs = {}  # noqa: RUF012
+
+
+def a_name_with_a_space() -> None:
+    class Odd(StateMachine, name="my jobs"): ...
+
+
+def a_version_of_zero() -> None:
+    class Odd(StateMachine, version=0): ...
+
+
+def a_lock_in_the_state() -> None:
+    class Locked(StateMachine):
+        lock: Callable[[], int] = lambda: 1
+
+    definition_of(Locked)
+
+
+def any_number_of_arguments() -> None:
+    class Open(StateMachine):
+        @command
+        def add(self, *numbers: int) -> int:
+            return sum(numbers)
+
+    definition_of(Open)
+
+
+def an_answer_with_pairs_as_keys() -> None:
+    class Hall(StateMachine):
+        @query
+        def plan(self) -> list[dict[tuple[str, int], str]]:
+            return []
+
+    definition_of(Hall)
+
+
+def an_argument_with_pairs_as_keys() -> None:
+    class Hall(StateMachine):
+        @command
+        def fill(self, plan: dict[tuple[str, int], str]) -> None: ...
+
+    definition_of(Hall)
+
+
+def an_init() -> None:
+    class Begun(StateMachine):
+        value: int = 0
+
+        def __init__(self) -> None:
+            self.value = 0
+
+    definition_of(Begun)
+
+
+def a_dataclass() -> None:
+    @dataclass
+    class Record(StateMachine):
+        value: int = 0
+
+    definition_of(Record)
+
+
+def the_name_of_a_class() -> None:
+    definition_of("counter.py:Counter")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("write", "said"), [
+    (an_async_query, "Slow.read: a query cannot be async or yield.* write a plain def"),
+    (a_field_without_a_value, "Bare.value needs a value to begin with: value: int = ..."),
+    (a_shared_dict, r"Shared.jobs would be shared by all.* jobs: dict\[...\]"),
+    (a_name_with_a_space, "'my jobs' is no name for a state machine"),
+    (a_version_of_zero, "Odd: versions are whole numbers from 1, got 0"),
+    (a_lock_in_the_state, "Locked.lock cannot be replicated"),
+    (an_answer_with_pairs_as_keys, "Hall.plan: its answer cannot be sent as JSON: .* use a list of pairs"),
+    (an_argument_with_pairs_as_keys, "Hall.fill: its arguments cannot be sent as JSON: keys of a dict"),
+    (any_number_of_arguments, r"Open.add: \*numbers: .* cannot be sent: name each argument"),
+    (an_init, "Begun has an __init__ .* give fields their first value in the class"),
+    (a_dataclass, "Record has an __init__ .*@dataclass"),
+    (the_name_of_a_class, "need a class made from tercet.StateMachine.* got 'counter.py:Counter'"),
+])  # fmt: skip
+def test_a_mistake_is_told_with_the_way_out(write: Callable[[], Any], said: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=said):
+        write()

@@ -1,0 +1,70 @@
+"""A large dict of the state behaves as any dict does, order included, whatever is done to it in one call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tercet.core.statemachine.codec import Codec
+from tercet.core.statemachine.table import Table
+
+KEYS = st.integers(0, 5)
+STEPS: dict[str, Callable[[Any, int, int], Any]] = {
+    "set": lambda found, key, value: found.__setitem__(key, [value]),
+    "grow": lambda found, key, value: found.setdefault(key, []).append(value),
+    "delete": lambda found, key, _: found.pop(key, None),
+    "pop": lambda found, key, _: found.popitem() if found else None,
+    "clear": lambda found, key, value: found.clear() if value == 0 else None,
+    "merge": lambda found, key, value: found.update({key: [value], value: [key]}),
+    "get": lambda found, key, _: found.get(key),
+    "in": lambda found, key, _: key in found,
+}
+CALLS = st.lists(st.lists(st.tuples(st.sampled_from(sorted(STEPS)), KEYS, KEYS), max_size=6), max_size=8)
+
+
+def table(rows: dict[bytes, bytes]) -> Table[int, list[int]]:
+    return Table(b"t\0", Codec(tuple[int, list[int]]), rows)
+
+
+@given(CALLS, st.booleans())
+def test_a_table_is_a_dict(calls: list[list[tuple[str, int, int]]], restart: bool) -> None:
+    rows: dict[bytes, bytes] = {}
+    found, model = table(rows), dict[int, list[int]]()
+    for index, steps in enumerate(calls, 1):
+        for step, key, value in steps:
+            assert STEPS[step](found, key, value) == STEPS[step](model, key, value)
+            assert list(found.items()) == list(model.items())
+            assert list(reversed(found)) == list(reversed(model)) and len(found) == len(model)
+        for name, data in found.changes(index).items():
+            rows.pop(name, None)
+            if data is not None:
+                rows[name] = data
+        found.keep(index)
+        found = table(rows) if restart else found
+        assert list(found.items()) == list(model.items())
+        found.forget()
+
+
+def test_a_call_that_fails_leaves_everything_as_it_was() -> None:
+    rows: dict[bytes, bytes] = {}
+    found = table(rows)
+    found.update({1: [1], 2: [2]})
+    rows.update({name: data for name, data in found.changes(1).items() if data is not None})
+    found.keep(1)
+    del found[1]
+    found[2].append(3)
+    found[1] = [9]
+    found.forget()
+    assert dict(found) == {1: [1], 2: [2]} and list(found) == [1, 2]
+
+
+def test_changing_it_while_going_through_it_is_the_error_that_it_is_for_a_dict() -> None:
+    found = table({})
+    found[1] = []
+    with pytest.raises(RuntimeError, match="changed size during iteration"):
+        for key in found:
+            found[key + 1] = []

@@ -1,0 +1,33 @@
+"""What a member that does not lead remembers of the ends of keys."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+from tercet.core.v2.store import V2Store
+from tercet.core.v2.values import Write
+from tercet.net.background.v2_expiry import V2Expiry
+
+
+def test_a_follower_forgets_keys_that_went_with_their_directory() -> None:
+    store = V2Store()
+    followers: list[Any] = []
+    clock = SimpleNamespace(monotonic=lambda: 5.0, wall=lambda: 5.0)
+    node: Any = SimpleNamespace(
+        machine=SimpleNamespace(v2=store), subscribe_v2=followers.append, on_installed=[], on_soft_state=[]
+    )
+    expiry = V2Expiry(SimpleNamespace(clock=clock), node)  # type: ignore[arg-type]
+
+    def write(request: Write) -> None:
+        store.write(msgspec.msgpack.encode(request))
+        followers[0]((store.newest,), False)
+
+    for number in range(3000):
+        write(Write("PUT", f"/{number}/session", 0, ttl=3600))
+        write(Write("DELETE", f"/{number}", 0, recursive=True))
+    write(Write("PUT", "/stays", 0, ttl=3600))
+    assert not expiry._counted.keys().isdisjoint(store.tree.ends)
+    assert len(expiry._counted) <= 1001

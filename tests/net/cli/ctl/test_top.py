@@ -1,0 +1,60 @@
+"""``tercet top``: what a look at the cluster says."""
+
+from __future__ import annotations
+
+from io import StringIO
+
+from rich.console import Console
+
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.cli.ctl.settings import Settings
+from tercet.net.cli.ctl.top import Look, Watcher, picture
+
+
+def shown(look: Look) -> list[str]:
+    out = StringIO()
+    Console(file=out, width=120, color_system=None).print(picture(look))  # whatever FORCE_COLOR says
+    return [" ".join(line.split()) for line in out.getvalue().splitlines() if line.strip()]
+
+
+def member(number: int, **more: bool) -> rpc.Member:
+    return rpc.Member(ID=number, name=f"n{number}", clientURLs=[f"http://10.0.0.{number}:2379"], **more)
+
+
+def status(applied: int = 90, errors: tuple[str, ...] = ()) -> rpc.StatusResponse:
+    return rpc.StatusResponse(
+        leader=1, raftIndex=5000, raftTerm=3, raftAppliedIndex=applied, dbSize=2_100_000, version="3.4.35",
+        errors=errors,
+    )  # fmt: skip
+
+
+def test_it_says_who_leads_who_is_behind_and_who_is_silent() -> None:
+    members = (member(1), member(2), member(3), member(4, isLearner=True))
+    look = Look(members, {1: status(5000), 2: status(4990), 4: status(9)}, writes=12.4)
+    assert shown(look) == [
+        "1 of 3 members is missing: the next loss stops all writes. 12 writes/s",
+        "member role log term database version client",
+        "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
+        "n2 follower 4,990 3 2.1 MB 3.4.35 http://10.0.0.2:2379",
+        "n3 silent http://10.0.0.3:2379",
+        "n4 learner 4,991 behind 3 2.1 MB 3.4.35 http://10.0.0.4:2379",
+    ]
+
+
+def test_an_alarm_is_told_before_all_else_and_beside_the_member_that_raised_it() -> None:
+    full = status(5000, ("memberID:2 alarm:NOSPACE ",))  # every member tells every alarm
+    assert shown(Look((member(1), member(2)), {1: full, 2: full})) == [
+        "Writes have stopped until the alarm NOSPACE is mended and disarmed.",
+        "member role log term database version client",
+        "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
+        "n2 follower 5,000 3 2.1 MB NOSPACE 3.4.35 http://10.0.0.2:2379",
+    ]
+
+
+def test_it_says_when_nobody_answers() -> None:
+    assert shown(Look((), trouble="connection refused")) == ["Nobody answers: connection refused"]
+
+
+def test_it_says_where_nobody_answers_and_why() -> None:
+    nobody = Watcher(Settings(("127.0.0.1:1",), 0.3, None, None)).look()
+    assert "127.0.0.1:1: connection refused" in nobody.trouble

@@ -1,0 +1,138 @@
+"""Clients that compete for one lock while they are paused, cut off, and told the wrong time.
+
+Each holder writes to a store every 50 ms with its fencing token. Two rules are watched in true time:
+
+- A holder stops before another one begins. Only who was paused may write once more, in the moment in which he
+  wakes up; nobody can keep him from that, which is why there are tokens.
+- The store refuses a token lower than one that it has seen, so such a write changes nothing.
+
+Run as a program it tries many schedules: ``python fencing.py FIRST LAST``.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+import trio
+
+import tercet
+from tercet.net.world import World
+from tercet.sim.cluster import Cluster
+from tercet.sim.engine.seeds import stream
+from tercet.sim.world.link import Link
+from tercet.sim.world.world import SimWorld
+
+__all__ = ["Competition", "compete"]
+
+CLIENTS: Final = ("a", "b", "c")
+TTL: Final = 2
+SECONDS: Final = 12.0
+
+
+class Competition:
+    """One schedule: a function of its seed."""
+
+    def __init__(self, seed: int) -> None:
+        self.sim = SimWorld(seed)
+        self.cluster = Cluster(self.sim, 1)
+        self.draw = stream(seed, "competition")
+        self.problems: list[str] = []
+        self.holders: list[int] = []  # the token of everybody who held it
+        self.refused = 0
+        self._woken: dict[str, float] = {}
+
+    def run(self) -> Competition:
+        """Play it; ``problems`` has what broke a rule."""
+        self.sim.run(self._main)
+        self.problems += [f"{host} ended with {error!r}" for _, host, error in self.sim.failures]
+        return self
+
+    async def _main(self) -> None:
+        self.cluster.start()
+        for name in CLIENTS:
+            self.sim.start(name, self._client)
+            distance = self.draw.choice((0, 50_000_000, 150_000_000))  # ns; a long way has more under way
+            for link in self._links(name):
+                link.extra_latency = distance
+        async with trio.open_nursery() as nursery:
+            for name in CLIENTS:
+                nursery.start_soon(self._trouble, name)
+
+    async def _client(self, world: World) -> None:
+        while True:
+            try:
+                async with tercet.connect(*self.cluster.endpoints) as db:
+                    await self._hold(db, world)
+            except tercet.TercetError:
+                await world.clock.sleep(0.1)
+
+    async def _hold(self, db: tercet.Database, world: World) -> None:
+        while True:
+            async with db.lock("l", ttl=TTL) as held:
+                self.holders.append(held.revision)
+                for _ in range(self.draw.randrange(80)):
+                    self._write(world.name, held.revision)
+                    await world.clock.sleep(0.05)
+
+    def _write(self, name: str, token: int) -> None:
+        newest = max(self.holders)
+        if token >= newest:
+            return
+        self.refused += 1
+        if self.sim.now - self._woken.get(name, -1.0) > 0.001:
+            self.problems.append(f"{self.sim.now:.3f} s: {name} wrote with token {token} after {newest}")
+
+    async def _trouble(self, name: str) -> None:
+        """One fault after another for one client, until the time is over."""
+        sim, draw = self.sim, self.draw
+        while sim.now < SECONDS:
+            await sim.sleep(draw.random() * 4)
+            length = draw.random() * 2 * TTL
+            fault = draw.choice(("pause", "clock", "cut", "deaf", "mute", "clog"))
+            if fault == "pause":
+                sim.pause(name)
+                await sim.sleep(length)
+                sim.resume(name)
+                self._woken[name] = sim.now
+            elif fault == "clock":
+                sim.host(name).clock.set_rate(draw.randrange(920_000, 1_200_000))
+            else:
+                both = self._links(name)
+                links = {"mute": both[:1], "deaf": both[1:]}.get(fault, both)
+                await self._hinder(links, length, hold_back=fault == "clog")
+
+    def _links(self, name: str) -> list[Link]:
+        network = self.sim.network
+        return network.links([name], ["n1"]) + network.links(["n1"], [name])
+
+    async def _hinder(self, links: list[Link], length: float, *, hold_back: bool) -> None:
+        """Lose what is sent, or hold it back and let it arrive all at once."""
+        for link in links:
+            if hold_back:
+                link.clogged += 1
+            else:
+                link.cut += 1
+        await self.sim.sleep(length)
+        for link in links:
+            if hold_back:
+                link.release()
+            else:
+                link.cut -= 1
+
+
+def compete(seed: int) -> Competition:
+    """Play the schedule of a seed."""
+    return Competition(seed).run()
+
+
+if __name__ == "__main__":
+    first, last = (int(argument) for argument in sys.argv[1:])
+    holders = refused = 0
+    for number in range(first, last + 1):
+        played = compete(number)
+        holders += len(played.holders)
+        refused += played.refused
+        if played.problems:
+            sys.exit(f"seed {number}: {played.problems[0]}")
+    print(f"{last - first + 1} schedules, {holders} holders, {refused} late writes refused, nothing broken")

@@ -1,0 +1,65 @@
+"""A cluster in a simulated world for tests of the client: programs on hosts of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import tercet
+from tercet.net.world import World
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
+
+__all__ = ["Setting", "with_cluster"]
+
+
+class Setting:
+    """What a test has: the world, its members, and programs of its own beside them."""
+
+    def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
+        self.sim = sim
+        self.cluster = cluster
+
+    def connect(self, **options: Any) -> tercet.Database:
+        """A client of the host on which the caller runs."""
+        return tercet.connect(*self.cluster.endpoints, **options)
+
+    def start(self, host: str, program: Callable[[tercet.Database], Awaitable[None]]) -> None:
+        """Run ``program`` with a client on a host of its own."""
+
+        async def run(_: World) -> None:
+            async with self.connect() as db:
+                await program(db)
+
+        self.sim.start(host, run)
+
+    async def ended(self, *hosts: str) -> None:
+        """Wait until the programs of these hosts have ended."""
+        for host in hosts:
+            process = self.sim.host(host).process
+            assert process is not None
+            await process.done.wait()
+
+
+def with_cluster(
+    test: Callable[[Setting], Awaitable[None]],
+    *,
+    size: int = 1,
+    seed: int = 3,
+    options: Mapping[str, Any] | None = None,
+) -> None:
+    """Run ``test`` beside a running cluster, on the host "app"; what any program raises is raised here."""
+    sim = SimWorld(seed)
+    cluster = Cluster(sim, size, options=options)
+
+    async def main() -> None:
+        cluster.start()
+
+        async def program(_: World) -> None:
+            await test(Setting(sim, cluster))
+
+        await sim.start("app", program).done.wait()
+
+    sim.run(main)
+    for _, _, error in sim.failures:
+        raise error

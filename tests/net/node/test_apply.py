@@ -1,0 +1,47 @@
+"""Entries that take long, and the snapshot that comes between."""
+
+from __future__ import annotations
+
+from collections import deque
+from types import SimpleNamespace
+from typing import Any
+
+from tercet.core.command import Command
+from tercet.core.machine import encode_command
+from tercet.core.raft.types import Entry
+from tercet.net.node.apply import CHUNK_CALLS, Applier
+
+from ...core.statemachine.ledger import Bank, ask, many, member_with
+
+
+def test_a_snapshot_ends_what_was_half_done_of_a_long_entry() -> None:
+    begun: list[int] = []
+
+    def begin(entry: Entry) -> Any:
+        begun.append(entry.index)
+        yield from [None] * 5
+
+    machine: Any = SimpleNamespace(
+        applied_index=0,
+        begin=begin,
+        v2=SimpleNamespace(untold=deque()),
+        custom=SimpleNamespace(done_together=0),
+    )
+    applier = Applier(machine, 1)
+    applier.enqueue((Entry(1, 1, b""),))
+    assert applier.apply_chunk() == 0 and applier.has_begun
+    applier.forget_queue()
+    assert not applier.has_begun and not applier.has_work
+    applier.enqueue((Entry(1, 2, b""),))
+    applier.apply_chunk()
+    assert begun == [1, 2]
+
+
+def test_entries_of_many_calls_do_not_keep_a_member_from_its_ticks() -> None:
+    """A thousand of them would, for longer than an election takes."""
+    machine = member_with(Bank)
+    calls = machine.custom.together(many(*[ask("bank.deposit", '["ann", 1]')] * 1024)).SerializeToString()
+    data = encode_command(Command.MACHINE_CALL, 1, 1, calls)
+    applier, first = Applier(machine, 1), machine.applied_index + 1
+    applier.enqueue(tuple(Entry(1, index, data) for index in range(first, first + 5)))
+    assert [applier.apply_chunk() for _ in range(3)] == [CHUNK_CALLS // 1024, CHUNK_CALLS // 1024, 1]

@@ -1,0 +1,45 @@
+"""Ctrl-C in a program that has a member or a client in it, at the worst moment."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+import pytest
+import trio
+import trio.lowlevel
+
+from tercet.net.node.wakeup import Bed, Dormitory
+from tercet.net.real.thread_pool import DiskThreads
+
+
+@pytest.fixture(autouse=True)
+def ctrl_c() -> Iterator[None]:
+    """Ctrl-C is heeded, whatever started the tests."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.parametrize(
+    "sleep", [lambda: Bed().sleep(), lambda: Dormitory().sleep(), lambda: DiskThreads(1).run(lambda: None)]
+)
+def test_who_has_said_where_it_sleeps_comes_to_it(
+    sleep: Callable[[], Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slept: list[str] = []
+    wait = trio.lowlevel.wait_task_rescheduled
+
+    async def interrupted(abort: Any) -> Any:
+        signal.raise_signal(signal.SIGINT)
+        slept.append("yes")
+        return await wait(abort)
+
+    async def main() -> None:
+        await sleep()
+
+    monkeypatch.setattr(trio.lowlevel, "wait_task_rescheduled", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        trio.run(main)
+    assert slept == ["yes"]
