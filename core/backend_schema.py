@@ -34,7 +34,7 @@ from .statemachine.definition import Definition
 __all__ = [
     "META_BUCKET",
     "META_KEY",
-    "Loaded",
+    "LoadedState",
     "Meta",
     "decode_meta",
     "encode_meta",
@@ -58,7 +58,7 @@ class Meta(msgspec.Struct, frozen=True, array_like=True):
     installed: bool = False  # came as a snapshot: the log may still be an older one, which is void
 
 
-class Loaded(msgspec.Struct):
+class LoadedState(msgspec.Struct):
     """What was on disk."""
 
     machine: Machine
@@ -103,7 +103,7 @@ def load_members(rows: Rows) -> tuple[Meta | None, Members]:
     return meta, members
 
 
-def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> Loaded:
+def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> LoadedState:
     """Build the machine from its rows; values stay on disk; ``store.resident`` is the caller's to connect.
 
     Args:
@@ -117,7 +117,7 @@ def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> Loaded:
     machine, chunks = Machine(custom), ChunkMap()
     row = rows.get(META_BUCKET, META_KEY)
     if row is None:
-        return Loaded(machine, chunks, None)
+        return LoadedState(machine, chunks, None)
     meta = decode_meta(row)
     for bucket, load in machine.loaders().items():
         for key, value in rows.scan(bucket):
@@ -144,4 +144,4 @@ def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> Loaded:
         for record in chunk:
             if not holds(record.key, record.mod_revision, record.sub):
                 chunks.drop(place_of(record))
-    return Loaded(machine, chunks, meta)
+    return LoadedState(machine, chunks, meta)

@@ -17,7 +17,7 @@ from .mvcc.incremental import Steps
 from .mvcc.record import Delta
 from .rpc_errors import RpcError
 
-__all__ = ["COUNTED_BY_V2", "HEADER", "Command", "Handled", "Outcome", "encode_command"]
+__all__ = ["COUNTED_BY_V2", "HEADER", "ApplyResult", "Command", "Handled", "encode_command"]
 
 HEADER: Final = Layout(">BQQ")
 
@@ -60,7 +60,7 @@ COUNTED_BY_V2: Final = {
 }  # fmt: skip
 
 
-class Outcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What one entry did. ``member`` and ``sequence`` name the proposal, 0 and 0 for a leader's no-op."""
 
     member: int

@@ -27,12 +27,12 @@ from .raft.types import (
 )
 from .wire.proto import rpc_pb2 as rpc
 
-__all__ = ["CannotStandAlone", "stand_alone"]
+__all__ = ["ForceNewClusterError", "stand_alone"]
 
 _HEADER = Layout(">BQQ")
 
 
-class CannotStandAlone(Rejected):
+class ForceNewClusterError(Rejected):
     """This member's data cannot become a cluster of its own; nothing was written."""
 
 
@@ -66,7 +66,7 @@ def stand_alone(
     end = last.index if last is not None else applied
     everybody = sorted({**voters, **learners})
     if everybody and own_id not in everybody:
-        raise CannotStandAlone(
+        raise ForceNewClusterError(
             f"member {own_id:x} is no member by its own log: it was removed, or never added"
         )
     commands: list[tuple[MemberCommand, rpc.Member]] = []
@@ -86,7 +86,9 @@ def _configuration(meta: SnapshotMeta | None) -> tuple[dict[int, None], dict[int
     if meta is None or not meta.index:
         return {}, {}, 0
     if meta.outgoing:
-        raise CannotStandAlone("the members were being replaced several at once: this cannot be cut short")
+        raise ForceNewClusterError(
+            "the members were being replaced several at once: this cannot be cut short"
+        )
     return dict.fromkeys(meta.voters), dict.fromkeys(meta.learners), meta.index
 
 

@@ -2,7 +2,7 @@
 
 ``apply(entry)`` is a function of the state and the entry alone: no clock, no chance, nothing that differs
 from member to member, so after the same index every member has the same results and state. A request
-that fails becomes the ``error`` of its ``Outcome``. An entry that this build does not understand raises
+that fails becomes the ``error`` of its ``ApplyResult``. An entry that this build does not understand raises
 ``CannotApply`` instead, because other members may apply it (``core.apply_version``).
 
 An entry that takes long is applied in steps (``begin``), so that a member that deletes a million keys does
@@ -26,12 +26,12 @@ from .apply_version import INTRODUCED_IN, ApplyVersion
 from .auth.commands import AUTH_COMMANDS, AuthCommands, refusal, unwrap
 from .auth.store import AuthStore
 from .auth.values import NOBODY
-from .command import COUNTED_BY_V2, HEADER, Command, Handled, Outcome, encode_command
+from .command import COUNTED_BY_V2, HEADER, ApplyResult, Command, Handled, encode_command
 from .errors import CannotApply, Corruption
 from .lease.commands import LeaseCommands
 from .lease.lessor import Lessor
 from .members import Members
-from .mvcc.counters import Tally
+from .mvcc.counters import Counters
 from .mvcc.evaluate import evaluate_delete, evaluate_put, evaluate_txn
 from .mvcc.incremental import PAGE_KEYS, Steps, begun, finish
 from .mvcc.pagination import answer_in_pages, answer_in_slices, range_is_long
@@ -50,7 +50,13 @@ from .wire.proto import machines_pb2 as machines
 from .wire.proto import rpc_pb2 as rpc
 
 __all__ = [
-    "KNOWN_COMMANDS", "Alarm", "Command", "Handled", "Machine", "Outcome", "encode_command",
+    "KNOWN_COMMANDS",
+    "Alarm",
+    "ApplyResult",
+    "Command",
+    "Handled",
+    "Machine",
+    "encode_command",
     "is_known_command",
 ]  # fmt: skip
 
@@ -69,7 +75,7 @@ class Machine:
     def __init__(self, custom: Iterable[Definition] = ()) -> None:
         self.store = Store()
         self.lessor = Lessor()
-        self.tally = Tally()  # this member's own, for metrics
+        self.tally = Counters()  # this member's own, for metrics
         #: Rows of the durable form that differ since the changes were last taken; None: gone.
         self.changes: dict[tuple[str, bytes], bytes | None] = {}
         self._alarms = Alarms(self.change)
@@ -184,12 +190,12 @@ class Machine:
 
     # ---- writes
 
-    def apply(self, entry: Entry) -> Outcome:
+    def apply(self, entry: Entry) -> ApplyResult:
         """Apply the next committed entry; raises as ``begin``."""
         result = self.begin(entry)
-        return result if type(result) is Outcome else finish(result)  # type: ignore[arg-type]
+        return result if type(result) is ApplyResult else finish(result)  # type: ignore[arg-type]
 
-    def begin(self, entry: Entry) -> Outcome | Steps[Outcome]:
+    def begin(self, entry: Entry) -> ApplyResult | Steps[ApplyResult]:
         """Apply the next committed entry, or find out that this takes long.
 
         Then nothing has happened, and nothing does before the last of the steps; reading goes on meanwhile.
@@ -209,7 +215,7 @@ class Machine:
         if entry.kind == _CONF_CHANGE:
             data = _command_of(entry)
         if not data:
-            return Outcome(0, 0, self.store.revision)
+            return ApplyResult(0, 0, self.store.revision)
         if len(data) < HEADER.size:
             raise Corruption(f"entry {entry.index} has {len(data)} bytes, a command at least {HEADER.size}")
         kind, member, sequence = HEADER.unpack_from(data)
@@ -241,14 +247,14 @@ class Machine:
                 body, delta = handled
                 if delta:
                     self._advance(delta)
-                return Outcome(member, sequence, self.store.revision, body, None, delta)
+                return ApplyResult(member, sequence, self.store.revision, body, None, delta)
             self.applied_index, self.applied_term = entry.index - 1, before
             return self._in_steps(entry, member, sequence, handled)  # type: ignore[arg-type]  # no tuple
-        return Outcome(member, sequence, self.store.revision, b"", error)
+        return ApplyResult(member, sequence, self.store.revision, b"", error)
 
     def _in_steps(
         self, entry: Entry, member: int, sequence: int, steps: Steps[tuple[list[bytes], Delta]]
-    ) -> Steps[Outcome]:
+    ) -> Steps[ApplyResult]:
         """Do what is left of an entry that takes long; with the last step it is applied."""
         error: RpcError | None = None
         parts: list[bytes] = []
@@ -258,7 +264,7 @@ class Machine:
         except RpcError as refused:
             error = refused.with_traceback(None)
         self.applied_index, self.applied_term = entry.index, entry.term
-        return Outcome(member, sequence, self.store.revision, b"", error, delta, tuple(parts))
+        return ApplyResult(member, sequence, self.store.revision, b"", error, delta, tuple(parts))
 
     def _admit(self, kind: int, payload: bytes) -> tuple[int, bytes]:
         """The command itself, out of its wrapping; raises ``RpcError`` when its proposer may not."""

@@ -21,7 +21,7 @@ from .versions import Versions
 __all__ = ["pack", "unpack_into"]
 
 
-class Whole(Protocol):
+class Serializable(Protocol):
     """What has a state that is packed here: ``core.machine.Machine``."""
 
     applied_index: int
@@ -57,7 +57,7 @@ class _Whole(msgspec.Struct, array_like=True):
     apply_version: int = INITIAL
 
 
-def pack(machine: Whole) -> bytes:
+def pack(machine: Serializable) -> bytes:
     """The whole state as msgpack; equal states give equal bytes."""
     leases = [
         Lease(lease.id, lease.ttl, lease.remaining, dict.fromkeys(sorted(lease.keys)))
@@ -92,7 +92,7 @@ def _records(store: Store) -> list[Record]:
     ]
 
 
-def unpack_into(machine: Whole, data: bytes) -> None:
+def unpack_into(machine: Serializable, data: bytes) -> None:
     """Make an empty machine the one that ``pack`` was given.
 
     Raises:

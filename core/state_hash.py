@@ -24,7 +24,7 @@ from .auth.values import User, encode_role
 from .command import Handled
 from .mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, begun
 from .mvcc.record import Delta
-from .serialize import Whole
+from .serialize import Serializable
 from .statemachine.canonical import CanonicalForm
 from .statemachine.definition import Definition
 
@@ -70,12 +70,12 @@ class Captures:
     def __init__(self) -> None:
         self.pending: dict[int, Capture] = {}  # by log index, oldest first
 
-    def handle(self, machine: Whole, payload: bytes) -> Handled:
+    def handle(self, machine: Serializable, payload: bytes) -> Handled:
         """Apply a ``CAPTURE_STATE`` entry. The response is its log index in 8 bytes, big-endian."""
         result = begun(self._capture(machine, machine.applied_index))
         return (result[0][0], ()) if isinstance(result, tuple) else result
 
-    def _capture(self, machine: Whole, index: int) -> Steps[tuple[list[bytes], Delta]]:
+    def _capture(self, machine: Serializable, index: int) -> Steps[tuple[list[bytes], Delta]]:
         capture, copied = Capture(), 0
         for source in _sources(machine):
             capture.layouts |= source.layouts
@@ -114,7 +114,7 @@ def hash_capture(capture: Capture) -> Steps[dict[str, ComponentHash]]:
     return {name: ComponentHash(total % 2**64, capture.layouts[name]) for name, total in sums.items()}
 
 
-def _sources(machine: Whole) -> Iterator[_Source]:
+def _sources(machine: Serializable) -> Iterator[_Source]:
     """Yield all replicated state except the records of the key-value store."""
     store, auth, v2, custom = machine.store, machine.auth, machine.v2, machine.custom
     yield _component("revision", enumerate((store.revision, store.compacted)))

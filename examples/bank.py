@@ -9,14 +9,14 @@ from tercet.sim.faults.catalog import LEADER, Fault
 ACCOUNTS = ("ada", "bob", "cyd")
 
 
-async def setup(db: tercet.Database) -> None:
+async def setup(db: tercet.Client) -> None:
     """Give everybody 100, once; called again until it succeeds."""
     for name in ACCOUNTS:
         if await db.get(name) is None:
             await db.put(name, "100")
 
 
-async def client(db: tercet.Database, chance: Random) -> str:
+async def client(db: tercet.Client, chance: Random) -> str:
     """Move some money; every client does so again and again while the cluster suffers."""
     giver, taker = chance.sample(ACCOUNTS, 2)
     amount = chance.randrange(1, 20)
@@ -31,7 +31,7 @@ async def client(db: tercet.Database, chance: Random) -> str:
     return f"{giver} gives {taker} {amount}"
 
 
-async def check(db: tercet.Database) -> None:
+async def check(db: tercet.Client) -> None:
     """After all faults, once: the money is still there."""
     total = sum([int(await db.get(name) or 0) for name in ACCOUNTS])
     assert total == 100 * len(ACCOUNTS), f"there are {total}"

@@ -7,7 +7,7 @@ import trio
 import tercet
 
 
-async def publish(db: tercet.Database, topic: str, text: str, after: int | None = None) -> int:
+async def publish(db: tercet.Client, topic: str, text: str, after: int | None = None) -> int:
     """Tell all subscribers, now or when they come back; the message's revision.
 
     With the revision of the message before it, ``after``, it can be tried again until it is done once.
@@ -15,7 +15,7 @@ async def publish(db: tercet.Database, topic: str, text: str, after: int | None 
     return await db.put(f"news/{topic}", text, if_revision=after)
 
 
-def subscribe(db: tercet.Database, topic: str, since: int | None = None) -> tercet.Changes[str]:
+def subscribe(db: tercet.Client, topic: str, since: int | None = None) -> tercet.WatchStream[str]:
     """Each message once, in order. Who keeps the last one's revision goes on from there."""
     return db.watch(f"news/{topic}", since=since)
 

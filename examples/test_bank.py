@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 
 BANK = Path(__file__).with_name("bank.py")
 CARELESS = """
@@ -19,7 +19,7 @@ async def client(db, chance):
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_no_money_is_lost(seed: int) -> None:
-    outcome, record = carry_out(Plan(seed=seed, seconds=4.0, clients=3, pause_ms=100, profile=str(BANK)))
+    outcome, record = run_plan(Plan(seed=seed, seconds=4.0, clients=3, pause_ms=100, profile=str(BANK)))
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.operations > 10
     calls = [operation.f for operation in record.history.operations]
@@ -33,17 +33,17 @@ def test_carelessness_is_found(tmp_path: Path) -> None:
     file = tmp_path / "careless.py"
     file.write_text(BANK.read_text() + CARELESS)
     plan = Plan(seed=1, seconds=2.0, clients=3, pause_ms=50, profile=str(file), schedule=())
-    outcome, record = carry_out(plan)
+    outcome, record = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "own")
     assert "found: AssertionError: there are" in outcome.reason
     assert "careless.py:" in outcome.reason
     assert [operation.f for operation in record.verdict.core] == ["check"]
-    assert carry_out(plan)[0].digest == outcome.digest
+    assert run_plan(plan)[0].digest == outcome.digest
 
 
 def test_what_the_own_checker_finds_is_the_verdict(tmp_path: Path) -> None:
     file = tmp_path / "strict.py"
     file.write_text(BANK.read_text() + "\ndef judge(calls):\n    return f'{len(calls)} calls are too many'\n")
-    outcome, _ = carry_out(Plan(seed=1, seconds=1.0, clients=2, pause_ms=100, profile=str(file), schedule=()))
+    outcome, _ = run_plan(Plan(seed=1, seconds=1.0, clients=2, pause_ms=100, profile=str(file), schedule=()))
     assert (outcome.verdict, outcome.checker) == ("invalid", "own")
     assert "calls are too many" in outcome.reason

@@ -32,7 +32,7 @@ async def test_nothing_is_missed_and_nothing_told_twice(world: tercet.SimulatedW
     assert list(heard.values()) == [MESSAGES] * 2
 
 
-async def insist(db: tercet.Database, message: str, last: int) -> int:
+async def insist(db: tercet.Client, message: str, last: int) -> int:
     """Publish exactly once, however often the outcome is unknown."""
     while True:
         try:

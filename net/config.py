@@ -146,7 +146,7 @@ class MemberConfig:
     #: Of unanswered appends to one member; one may go beyond. It fits into a peer's queue; 0: no limit.
     max_inflight_bytes: int = 16_777_216
     #: Other bounds than usual where no flag sets them, by the names of fields of ``core.raft.Config``,
-    #: ``core.wire.http2.limits.Http2Limits``, ``net.node.core_loop.Limits`` and ``FrontLimits``.
+    #: ``core.wire.http2.limits.Http2Limits``, ``net.node.core_loop.Limits`` and ``ServerLimits``.
     limits: Mapping[str, int] = field(default_factory=dict)
     #: Seed of everything this member draws by hash (election timeouts); drawn at start-up in production.
     seed: int = 0

@@ -2,7 +2,8 @@
 
 Each takes a file descriptor, and the system gives a process only so many. A member that cannot open the next
 segment of its log has to stop, and one that cannot take a connection from its leader stands still; so what
-strangers may hold is shared out beforehand (``share_out``), and whoever finds no ``Places`` is turned away.
+strangers may hold is shared out beforehand (``share_out``), and whoever finds no ``ConnectionLimiter`` is
+turned away.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import trio
 
 from .world import Connection, Listener, World
 
-__all__ = ["CLIENTS_MAX", "OWN_DESCRIPTORS", "Places", "Shares", "share_out"]
+__all__ = ["CLIENTS_MAX", "OWN_DESCRIPTORS", "ConnectionLimiter", "FdBudget", "share_out"]
 
 #: Kept for the log, the database, members that we dial, snapshots and names that are looked up, as in etcd.
 OWN_DESCRIPTORS: Final = 150
@@ -26,7 +27,7 @@ SCRAPERS_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Shares:
+class FdBudget:
     """How many connections each kind of others may hold at once."""
 
     clients: int
@@ -39,7 +40,7 @@ class Shares:
         return max(1, self.clients // 2)
 
 
-def share_out(descriptors: int) -> Shares:
+def share_out(descriptors: int) -> FdBudget:
     """Share out what a process may have open.
 
     Raises:
@@ -54,14 +55,14 @@ def share_out(descriptors: int) -> Shares:
             f"this process may have {descriptors} files and connections open, and needs at least {least}:"
             f" raise the limit (ulimit -n 1024, or LimitNOFILE= of a systemd unit)"
         )
-    return Shares(min(clients, CLIENTS_MAX), peers, scrapers)
+    return FdBudget(min(clients, CLIENTS_MAX), peers, scrapers)
 
 
 def _no_room() -> bool:
     return False
 
 
-class Places:
+class ConnectionLimiter:
     """So many connections at once; the next are turned away, and that is said once until there is room.
 
     Args:

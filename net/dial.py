@@ -7,7 +7,7 @@ from .connect_proxy import ask_for_tunnel
 from .tls.connection import TlsConnection
 from .tls.context import ClientCredentials
 from .tls.settings import ClientTls, TlsError
-from .tls.verify import CertificateRefused, check_allowed
+from .tls.verify import CertificateRejected, check_allowed
 from .world import Connection, Listener, World
 
 __all__ = ["Address", "Dialer", "listen", "read_url"]
@@ -85,5 +85,5 @@ class Dialer:
         if settings.allowed_cn or settings.allowed_hostname:
             certificate = tls.certificate()
             if not certificate:
-                raise CertificateRefused("client certificate authentication failed")
+                raise CertificateRejected("client certificate authentication failed")
             check_allowed(certificate, tls.client_common_name, settings.allowed_cn, settings.allowed_hostname)

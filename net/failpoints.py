@@ -21,7 +21,7 @@ from typing import Final
 
 from .cli.goflags.values import parse_duration
 from .config import MemberConfig
-from .server.http.handlers import TEXT, Answer, Request, plain_error
+from .server.http.handlers import TEXT, Request, Response, plain_error
 from .world import World
 
 __all__ = ["PLACES", "FailPoints"]
@@ -70,7 +70,7 @@ def _read_terms(text: str) -> list[_Term]:
 
 
 class FailPoints:
-    """What is set, by etcd's names, and the page that sets it (``net.server.http.handlers.Site``)."""
+    """What is set, by etcd's names, and the page that sets it (``net.server.http.handlers.Router``)."""
 
     gateway: Final = None
     config: Final = MemberConfig()
@@ -115,22 +115,22 @@ class FailPoints:
                 os._exit(2)
             return
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         """The response to a request."""
         name = request.path.lstrip("/")
         if request.method == "GET":
             if name and name not in self._terms:
                 return plain_error(404, f"failed to GET: failpoint: failpoint {name} is disabled")
             lines = [f"{one}={self._terms.get(one, ('', []))[0]}\n" for one in sorted(PLACES)]
-            return Answer(200, [TEXT], (f"{self._terms[name][0]}\n" if name else "".join(lines)).encode())
+            return Response(200, [TEXT], (f"{self._terms[name][0]}\n" if name else "".join(lines)).encode())
         if request.method == "PUT":
             try:
                 self.set(name, request.body.decode("utf-8", "replace"))
             except ValueError as problem:
                 return plain_error(400, f"failed to set failpoint {name}: {problem}")
-            return Answer(204, [])
+            return Response(204, [])
         if request.method == "DELETE":
             if self.clear(name):
-                return Answer(204, [])
+                return Response(204, [])
             return plain_error(400, f"failed to delete failpoint {name}: failpoint: failpoint is disabled")
         return plain_error(405, "Method not allowed")

@@ -14,7 +14,7 @@ from dataclasses import replace
 from urllib.parse import urlsplit
 
 from .config import MemberConfig
-from .connection_limits import Places, share_out
+from .connection_limits import ConnectionLimiter, share_out
 from .dial import Address, listen, read_url
 from .tls.auto import with_certificate
 from .tls.context import CLIENT_PORT_PROTOCOLS, ServerCredentials
@@ -54,9 +54,9 @@ class Listeners:
     def __init__(self, world: World) -> None:
         self._world = world
         shares = share_out(world.descriptors)
-        self.client_places = Places(world, "client", shares.clients)
-        self.peer_places = Places(world, "peer", shares.peers)
-        self.metrics_places = Places(world, "metrics", shares.scrapers)
+        self.client_places = ConnectionLimiter(world, "client", shares.clients)
+        self.peer_places = ConnectionLimiter(world, "peer", shares.peers)
+        self.metrics_places = ConnectionLimiter(world, "metrics", shares.scrapers)
         self.client: list[Listener] = []
         self.peer: list[Listener] = []
         self.metrics: list[Listener] = []

@@ -24,12 +24,12 @@ import trio
 from tercet.core.errors import Corruption
 from tercet.core.raft.types import Unreachable
 from tercet.core.trace import Header
-from tercet.core.wire.peer import Refusal
+from tercet.core.wire.peer import HelloReject
 
 from .background.apply_version import ApplyVersionMonitor
 from .background.compactor import Compactor
 from .background.corruption_check import CorruptionCheck
-from .background.version_monitor import VersionWatch
+from .background.version_monitor import VersionMonitor
 from .config import MemberConfig
 from .dial import Dialer
 from .listeners import Listeners, with_own_certificates
@@ -43,26 +43,26 @@ from .server.call import Methods
 from .server.console.handler import Console
 from .server.http.connection import make_http1_handler, make_metrics_handler, only_http
 from .server.limits import front_limits
-from .server.mux import Front
+from .server.mux import ClientServer
 from .server.services import Services, build_methods
 from .server.startup_gate import StartupGate
-from .server.v2.router import V2Site
-from .startup.bootstrap import Start, plan_start
+from .server.v2.router import V2Router
+from .startup.bootstrap import BootstrapResult, plan_start
 from .startup.discovery import meet
 from .startup.discovery_srv import discover
 from .startup.migrate import adopt_etcd_directory
 from .startup.publish import keep_version, log_soft_state, publish, publish_machines
 from .startup.recovery import recover
 from .startup.restore import check_restored
-from .storage.committer import Keeper
+from .storage.committer import Committer
 from .storage.data_format import check_directory
-from .telemetry.flight_recorder import Recorder
+from .telemetry.flight_recorder import FlightRecorder
 from .telemetry.metrics import Metrics
-from .telemetry.trace_writer import Tracer
+from .telemetry.trace_writer import TraceWriter
 from .tls.context import peer_client_tls
 from .world import Connection, World
 
-__all__ = ["Running", "run_member"]
+__all__ = ["RunningMember", "run_member"]
 
 DRAIN_SECONDS: Final = 0.5
 REMOVED_STOP_SECONDS: Final = 1.0  # from a member's removal to its end: others may still need its answers
@@ -71,7 +71,7 @@ HAND_OVER_POLL_SECONDS: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
-class Running:
+class RunningMember:
     """A started member, as ``run_member`` reports it; addresses are ``host:port``.
 
     ``ready`` is set once the member has applied its own announcement, which takes a leader and a quorum
@@ -88,9 +88,12 @@ class Running:
 
 
 async def run_member(
-    world: World, config: MemberConfig, *, task_status: trio.TaskStatus[Running] = trio.TASK_STATUS_IGNORED
+    world: World,
+    config: MemberConfig,
+    *,
+    task_status: trio.TaskStatus[RunningMember] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Run one member until cancelled; started once it listens, which is before ``Running.ready``.
+    """Run one member until cancelled; started once it listens, which is before ``RunningMember.ready``.
 
     Returns by itself when the member has been removed from its cluster.
 
@@ -111,7 +114,7 @@ async def run_member(
         raise leaves[0] from None
 
 
-async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[Running]) -> None:
+async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[RunningMember]) -> None:
     with ExitStack() as resources:
         listeners = Listeners(world)
         resources.callback(world.probe.log, "info", "closed etcd server", name=config.name)
@@ -138,14 +141,14 @@ class _Member:
         node: Node,
         peers: Peers,
         identity: Identity,
-        start: Start,
-        keeper: Keeper,
+        start: BootstrapResult,
+        keeper: Committer,
     ) -> None:
         self._keeper = keeper
         self._compactor = Compactor(
             world, node, config.auto_compaction_mode, config.auto_compaction_retention
         )
-        self._versions = VersionWatch(world, node, config.reported_version, config.downgrade_check_time)
+        self._versions = VersionMonitor(world, node, config.reported_version, config.downgrade_check_time)
         self._apply_version = ApplyVersionMonitor(world, node, config.max_apply_version)
         self._corruption = CorruptionCheck(
             world,
@@ -176,13 +179,13 @@ class _Member:
             http_handler=serve_peer_http,
             snapshot_handler=self._snapshots.serve,
         )
-        self._v2 = V2Site(world, node, config, self._services, peers, self._peer_server)
+        self._v2 = V2Router(world, node, config, self._services, peers, self._peer_server)
         self._ready = trio.Event()
         gate = StartupGate(world.clock, node)
         self._client_http = make_http1_handler(
             node, config, self._services, self._v2 if config.enable_v2 else None, gate
         )
-        self._front = Front(
+        self._front = ClientServer(
             world,
             self._services,
             None if config.listen_client_http_urls else self._client_http,
@@ -202,16 +205,18 @@ class _Member:
         self._failed = False
 
     @classmethod
-    async def open(cls, world: World, config: MemberConfig, start: Start, resources: ExitStack) -> _Member:
+    async def open(
+        cls, world: World, config: MemberConfig, start: BootstrapResult, resources: ExitStack
+    ) -> _Member:
         """Recover what the disk holds and build everything on it; ``resources`` closes what was opened."""
         identity = Identity(start.identity.cluster_id, start.identity.member_id)
         found = await recover(world, config, start, resources)
         keeper = found.keeper
         if config.trace_file:
-            tracer = Tracer(world, config.trace_file, Header(program="tercet", members=start.names))
+            tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
             resources.callback(tracer.close)
             world = tracer.world
-        recorder = Recorder(world)
+        recorder = FlightRecorder(world)
         world = recorder.world
         dialer = Dialer(world, peer_client_tls(config.peer_tls))
         peers = Peers(world, identity, start.peer_urls, config.initial_advertise_peer_urls, dialer)
@@ -232,12 +237,12 @@ class _Member:
         node.recorder = recorder
         return cls(world, config, node, peers, identity, start, keeper)
 
-    async def run(self, listeners: Listeners, task_status: trio.TaskStatus[Running]) -> None:
+    async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
         """Run until cancelled, then stop in order; or until something fails."""
         async with trio.open_nursery() as nursery:
             stop = await nursery.start(self._everything, listeners)
             task_status.started(
-                Running(
+                RunningMember(
                     self.node,
                     self._services,
                     self._services.console,
@@ -272,16 +277,16 @@ class _Member:
 
     # Who the others are.
 
-    def _admit(self, sender: int, urls: tuple[str, ...]) -> Refusal | None:
+    def _admit(self, sender: int, urls: tuple[str, ...]) -> HelloReject | None:
         """Whether a member may speak to us: None, or why not. Runs when it dials."""
         if sender in self.node.machine.members.removed:
-            return Refusal(f"member {sender:x} has been removed from the cluster", removed=True)
+            return HelloReject(f"member {sender:x} has been removed from the cluster", removed=True)
         known = self._peers.peers.get(sender)
         if known is not None:
             known.said = urls
         if known is not None or (urls and self._peers.meet(sender, urls)):
             return None
-        return Refusal(f"member {sender:x} is not part of this cluster")
+        return HelloReject(f"member {sender:x} is not part of this cluster")
 
     def _follow_members(self) -> None:
         """The members have changed: dial those that there are, and let go of the others."""

@@ -27,10 +27,10 @@ from .address import read_url
 from .cli.server.command_line import FlagError, Startup, UsageError, help_text, parse, usage_text
 from .command_hints import command
 from .config import MemberConfig
-from .connection_limits import Places
+from .connection_limits import ConnectionLimiter
 from .dial import listen
 from .exception_groups import only_leaf
-from .member import Running, run_member
+from .member import RunningMember, run_member
 from .proxies.v2.server import run_proxy, starts_as_proxy
 from .real.fd_limit import raise_open_files_limit
 from .real.member_world import member_world
@@ -41,7 +41,7 @@ from .server.console.live_trace import Player
 from .startup.discovery import ClusterFull
 from .startup.recovery_hints import describe, way_out
 from .telemetry.metrics import Metrics
-from .telemetry.runtime_metrics import CollectorPauses
+from .telemetry.runtime_metrics import GcPauses
 from .world import World
 
 __all__ = ["run_command_line", "version_text"]
@@ -123,7 +123,7 @@ def _run(
         return 1
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
-        metrics.registry.register(CollectorPauses())
+        metrics.registry.register(GcPauses())
     world.probe.log(
         "info", "starting tercet", version=__version__, python=sys.version.split()[0], name=config.name,
         data_dir=config.data_dir, data_format=DATA_FORMAT,
@@ -151,7 +151,7 @@ async def _serve(world: World, config: MemberConfig, player: Callable[[], Player
             async with trio.open_nursery() as nursery:
                 if serve_points is not None:
                     await nursery.start(serve_points)
-                running: Running | None = await nursery.start(_run_and_end, world, config, scope)
+                running: RunningMember | None = await nursery.start(_run_and_end, world, config, scope)
                 _settle_collector()
                 _wake_disk_threads_soon()
                 nursery.start_soon(_notify_when_ready, world, running)
@@ -165,14 +165,14 @@ async def _serve(world: World, config: MemberConfig, player: Callable[[], Player
     return 0
 
 
-async def _notify_when_ready(world: World, running: Running | None) -> None:
+async def _notify_when_ready(world: World, running: RunningMember | None) -> None:
     """Notify systemd once the member is ready; a proxy (None) is ready as soon as it listens."""
     if running is not None:
         await running.ready.wait()
     _tell_supervisor(world.environment.get("NOTIFY_SOCKET", ""))
 
 
-def _tell_addresses(world: World, running: Running) -> None:
+def _tell_addresses(world: World, running: RunningMember) -> None:
     world.probe.log(
         "info",
         "listening",
@@ -198,7 +198,9 @@ def _fail_points(world: World) -> Callable[..., Awaitable[None]] | None:
     async def serve(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         listener = await listen(world, read_url(address))
         task_status.started()
-        await Places(world, "fail point", FAIL_POINT_CONNECTIONS).fill(listener, only_http(world, handler))
+        await ConnectionLimiter(world, "fail point", FAIL_POINT_CONNECTIONS).fill(
+            listener, only_http(world, handler)
+        )
 
     return serve
 
@@ -208,7 +210,7 @@ async def _run_and_end(
     config: MemberConfig,
     scope: trio.CancelScope,
     *,
-    task_status: trio.TaskStatus[Running | None] = trio.TASK_STATUS_IGNORED,
+    task_status: trio.TaskStatus[RunningMember | None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Run the member; when it stops by itself, having been removed, the process ends.
 

@@ -28,18 +28,18 @@ __all__ = [
     "Disk",
     "DiskFile",
     "DiskLock",
-    "Hearing",
     "InlineCompute",
     "Listener",
     "Network",
     "Probe",
+    "ReceiveLoop",
     "Rng",
     "World",
 ]
 
 T = TypeVar("T")
 
-#: What ``Hearing`` receives at once.
+#: What ``ReceiveLoop`` receives at once.
 HEARD_BYTES: Final = 64 * 1024
 
 
@@ -61,7 +61,7 @@ class Clock(Protocol):
 
 
 class Receiver(Protocol):
-    """What ``Hearing`` needs."""
+    """What ``ReceiveLoop`` needs."""
 
     async def receive(self, max_bytes: int) -> bytes:
         """As in ``Connection``."""
@@ -103,7 +103,7 @@ class Connection(Protocol):
         ``trio.ClosedResourceError``."""
 
 
-class Hearing:
+class ReceiveLoop:
     """``Connection.hear`` for a connection that can ``receive``."""
 
     async def hear(self: Receiver, take: Callable[[bytes], bool], *, urgent: bool = False) -> None:

@@ -13,16 +13,16 @@ from typing import Any
 
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Role
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.config import MemberConfig
-from tercet.net.member import Running, run_member
+from tercet.net.member import RunningMember, run_member
 from tercet.net.node.node import Node
-from tercet.net.startup.bootstrap import BootstrapRefused
+from tercet.net.startup.bootstrap import BootstrapError
 from tercet.net.world import World
 
 from .checkers.durability import PEER_PORTS
 from .engine.seeds import stream
-from .faults.knobs import MEMBER_SIZES
+from .faults.knobs import MEMBER_KNOBS
 from .world.world import Program, SimWorld, StepRecorder
 
 __all__ = ["SIGNED_TOKENS", "Cluster", "StepListener", "member_names"]
@@ -77,7 +77,7 @@ class Cluster:
         self._recorder = recorder
         self._rng = stream(sim.seed, "cluster")
         self._options = {
-            **{n: self._rng.choice(few) if few[1:] else few[0] for n, few in MEMBER_SIZES.items()},
+            **{n: self._rng.choice(few) if few[1:] else few[0] for n, few in MEMBER_KNOBS.items()},
             "strict_reconfig_check": self._rng.random() < _STRICT,
             "read_only_lease": self._rng.random() < _LEASES,
             **(options or {}),
@@ -184,7 +184,7 @@ class Cluster:
             return False
         return self.states[leader].log.base_index > state.log.last_index
 
-    def client(self, host: str, endpoints: tuple[str, ...] = (), request_timeout: float = 5.0) -> Client:
+    def client(self, host: str, endpoints: tuple[str, ...] = (), request_timeout: float = 5.0) -> RpcClient:
         """A client on a host of its own, for ``async with``; to be opened in a program of that host."""
         world = self.sim.world_for(host)
         return open_client(world, endpoints or self.endpoints, request_timeout=request_timeout)
@@ -201,7 +201,7 @@ class Cluster:
                 try:
                     placed = replace(config, **self._places(name))  # somebody may have moved since
                     return await run_member(world, placed, task_status=_Started(self.nodes, name))
-                except BootstrapRefused:
+                except BootstrapError:
                     if config.initial_cluster_state == "new":
                         raise
                 await world.clock.sleep(_JOIN_SECONDS)
@@ -238,6 +238,6 @@ class _Started:
         self._nodes = nodes
         self._name = name
 
-    def started(self, value: Running | None = None) -> None:
+    def started(self, value: RunningMember | None = None) -> None:
         assert value is not None
         self._nodes[self._name] = value.node

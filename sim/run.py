@@ -16,26 +16,26 @@ import msgspec
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.world import World
 
-from .checkers.convergence import Agreement
-from .checkers.coverage_marks import Situations
-from .checkers.suite import Judges
+from .checkers.convergence import ConvergenceChecker
+from .checkers.coverage_marks import Marks
+from .checkers.suite import Checkers
 from .cluster import Cluster, StepListener, member_names
 from .engine.engine import Livelock, SimulationStuck
 from .engine.escape_guard import Escape
 from .faults.catalog import KINDS, Schedule, draw_schedule
 from .faults.client_faults import client_names
 from .faults.divergence import alarm_drill
-from .faults.knobs import Sizes, draw_sizes, in_force, member_options
-from .faults.nemesis import Band, Chaos
+from .faults.knobs import Knobs, draw_knobs, in_force, member_options
+from .faults.nemesis import FaultInterval, Nemesis
 from .faults.operator import Operator
 from .trace_recorder import Recording
 from .world.host import LogLine
 from .world.world import Program, SimWorld
 
-__all__ = ["Experiment", "Result", "Setting", "run_simulation"]
+__all__ = ["ClientContext", "Experiment", "Result", "run_simulation"]
 
 _BOOT_SECONDS = 10.0  # for the first leader
 _HEAL_SECONDS = 30.0  # until every member serves again
@@ -45,7 +45,7 @@ _POLL_SECONDS = 0.25
 _NOBODYS_KEY = b"\0judge"
 
 
-class Setting:
+class ClientContext:
     """What one client of an experiment gets.
 
     ``stop`` is set when the client should finish: after healing. ``number`` counts clients from 0; who was
@@ -73,9 +73,9 @@ class Setting:
         """The client URLs of all members now."""
         return self._cluster.endpoints
 
-    def next_life(self) -> Setting:
+    def next_life(self) -> ClientContext:
         """What the client gets when it begins anew."""
-        found = Setting(self._sim, self._cluster, self.number + self.count, self.count)
+        found = ClientContext(self._sim, self._cluster, self.number + self.count, self.count)
         found.stop = self.stop
         return found
 
@@ -98,7 +98,7 @@ class Setting:
         endpoint: int | None = None,
         request_timeout: float = 5.0,
         login: tuple[str, str] | None = None,
-    ) -> Client:
+    ) -> RpcClient:
         """A client library for ``async with``: of one member by number, or of all, beginning with another
         member for each client. ``login`` is for clusters that may turn authentication on."""
         urls = self._cluster.endpoints
@@ -110,7 +110,7 @@ class Setting:
 class Experiment(Protocol):
     """What a run is about."""
 
-    async def client(self, setting: Setting) -> None:
+    async def client(self, setting: ClientContext) -> None:
         """Be one client until ``setting.stop``; it returns then, within seconds."""
 
     @property
@@ -132,7 +132,7 @@ class Result(msgspec.Struct, kw_only=True):
     points: dict[str, int]  # how often the members came by each of ``situations.LANDMARKS``
     problems: list[str]
     schedule: Schedule
-    bands: list[Band]
+    bands: list[FaultInterval]
     compactions: list[tuple[int, int]]  # that the operator asked for: virtual ns, revision
     offices: list[int]  # when leaders were elected, virtual ns
     logs: dict[str, list[LogLine]] = {}  # of each member, the newest lines
@@ -152,7 +152,7 @@ def run_simulation(
     full_log: bool = False,
     options: Mapping[str, Any] | None = None,
     upgrade: Mapping[str, Any] | None = None,
-    sizes: Sizes | None = None,
+    sizes: Knobs | None = None,
     drill: bool = False,
 ) -> Result:
     """Run one simulation; a function of its arguments. Raft's figure 3 is watched at every step.
@@ -170,13 +170,13 @@ def run_simulation(
         drill: end a run that has no problems with ``divergence.alarm_drill``, if it has at least three
             voters. ``options`` must set ``corrupt_check_time``.
     """
-    sizes = draw_sizes(seed) if sizes is None else sizes
+    sizes = draw_knobs(seed) if sizes is None else sizes
     sim = SimWorld(seed, full_log=full_log)
     recording = None if trace is None else Recording(sim, member_names(nodes), trace)
     settings = {"bcrypt_cost": 4, **member_options(sizes), **(options or {})}
     machines = {**settings, **(upgrade or {})}.get("machines", ())
-    judges = Judges(sim, lambda name: cluster.nodes.get(name), machines)
-    situations = Situations()
+    judges = Checkers(sim, lambda name: cluster.nodes.get(name), machines)
+    situations = Marks()
     listeners = (*judges.listeners, situations, *listeners)
     cluster = Cluster(sim, nodes, listeners=listeners, recorder=recording, options=settings, upgrade=upgrade)
     plan = draw_schedule(seed, cluster.names, seconds, kinds) if schedule is None else schedule
@@ -253,8 +253,8 @@ class _Run:
         self.seconds = seconds
         self.problems: list[str] = []
         self.operator = Operator(sim, cluster)
-        self.chaos = Chaos(sim, cluster.names, cluster.leader, self.operator, cluster.left_behind)
-        self._settings = [Setting(sim, cluster, number, clients) for number in range(clients)]
+        self.chaos = Nemesis(sim, cluster.names, cluster.leader, self.operator, cluster.left_behind)
+        self._settings = [ClientContext(sim, cluster, number, clients) for number in range(clients)]
         self._may_lose = any(KINDS[fault.kind].destructive for fault in plan)
         self._disks_done = 0.0  # when syncs end that were begun before healing; so long a slow disk lasts
 
@@ -278,7 +278,7 @@ class _Run:
         self._judge_failures()
         self.problems += self.operator.ward.problems
 
-    def _client_program(self, first: Setting) -> Program:
+    def _client_program(self, first: ClientContext) -> Program:
         lives = [first]
 
         async def program(_: World) -> None:
@@ -357,7 +357,7 @@ class _Run:
 
     async def _compare(self) -> None:
         """All members must hold the same state, and have it on their disks."""
-        agreement = Agreement(self.cluster)
+        agreement = ConvergenceChecker(self.cluster)
         deadline = self.sim.now + _HEAL_SECONDS
         while (found := agreement.problem()) and self.sim.now < deadline:
             await self.sim.sleep(_POLL_SECONDS)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable
 
-__all__ = ["Coverage", "interval"]
+__all__ = ["IntervalSet", "interval"]
 
 #: Start and exclusive end; None: unbounded.
 Interval = tuple[bytes, "bytes | None"]
@@ -22,7 +22,7 @@ def interval(key: bytes, range_end: bytes) -> Interval:
     return key, (None if range_end == b"\0" else range_end)
 
 
-class Coverage:
+class IntervalSet:
     """The union of some intervals; immutable."""
 
     __slots__ = ("_ends", "_starts")

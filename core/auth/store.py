@@ -20,8 +20,8 @@ from google.protobuf.message import DecodeError
 from .. import rpc_errors
 from ..errors import Corruption
 from ..row_key import row_key
-from .interval_set import Coverage, interval
-from .tokens import CLEAR, Notice
+from .interval_set import IntervalSet, interval
+from .tokens import CLEAR, TokenEvent
 from .values import (
     READ,
     READWRITE,
@@ -65,8 +65,8 @@ class AuthStore:
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}
         self._note = note
-        self._coverage: dict[str, tuple[Coverage, Coverage]] = {}  # by user: to read, to write
-        self._notices: list[Notice] = [CLEAR]  # a store that replaces another: what was known is void
+        self._coverage: dict[str, tuple[IntervalSet, IntervalSet]] = {}  # by user: to read, to write
+        self._notices: list[TokenEvent] = [CLEAR]  # a store that replaces another: what was known is void
 
     # ---- questions
 
@@ -110,10 +110,10 @@ class AuthStore:
             coverage = self._coverage[name] = self._merge(user)
         return coverage[kind].covers(*interval(key, range_end))
 
-    def _merge(self, user: User) -> tuple[Coverage, Coverage]:
+    def _merge(self, user: User) -> tuple[IntervalSet, IntervalSet]:
         granted = [p for role in user.roles if role in self.roles for p in self.roles[role].permissions]
         read, write = (
-            Coverage(interval(p.key, p.range_end) for p in granted if p.kind in (kind, READWRITE))
+            IntervalSet(interval(p.key, p.range_end) for p in granted if p.kind in (kind, READWRITE))
             for kind in (READ, WRITE)
         )
         return read, write
@@ -155,7 +155,7 @@ class AuthStore:
         if user is None or user.no_password:
             raise rpc_errors.AUTH_FAILED.with_traceback(None)
         if digest:
-            self._notice(Notice(name, digest, index))
+            self._notice(TokenEvent(name, digest, index))
 
     # ---- users
 
@@ -177,7 +177,7 @@ class AuthStore:
         self._coverage.pop(name, None)
         self._note(USERS, row_key(name), None)
         self._commit()
-        self._notice(Notice(name))
+        self._notice(TokenEvent(name))
 
     def change_password(self, name: str, password: bytes) -> None:
         """The user's tokens are void. A user without password keeps none."""
@@ -186,7 +186,7 @@ class AuthStore:
             user = msgspec.structs.replace(user, password=password)
         self._put_user(user)
         self._commit()
-        self._notice(Notice(name))
+        self._notice(TokenEvent(name))
 
     def grant_role(self, name: str, role: str) -> None:
         """A role that the user has already is no error and no change. The role root need not exist."""
@@ -250,7 +250,7 @@ class AuthStore:
 
     # ---- what others keep
 
-    def take_notices(self) -> list[Notice]:
+    def take_notices(self) -> list[TokenEvent]:
         """What happened to tokens since this was last asked, in order."""
         notices, self._notices = self._notices, []
         return notices
@@ -310,7 +310,7 @@ class AuthStore:
         self.revision += 1
         self._note(AUTH, _REVISION, _NUMBER.pack(self.revision))
 
-    def _notice(self, notice: Notice) -> None:
+    def _notice(self, notice: TokenEvent) -> None:
         if len(self._notices) >= _MAX_NOTICES:  # nobody takes them: void is always safe
             self._notices = [CLEAR]
         self._notices.append(notice)

@@ -12,14 +12,14 @@ from hashlib import sha256
 
 import msgspec
 
-__all__ = ["CLEAR", "LETTERS", "Notice", "SimpleTokens", "digest_of", "split_token"]
+__all__ = ["CLEAR", "LETTERS", "SimpleTokens", "TokenEvent", "digest_of", "split_token"]
 
 #: Letters of a token, drawn from A-Z and a-z.
 LETTERS = 16
 _DIGITS_MAX = 20
 
 
-class Notice(msgspec.Struct, frozen=True, array_like=True):
+class TokenEvent(msgspec.Struct, frozen=True, array_like=True):
     """What happened to tokens: one was given out, all of a user are void, or (no name) all are."""
 
     name: str
@@ -28,7 +28,7 @@ class Notice(msgspec.Struct, frozen=True, array_like=True):
 
 
 #: All tokens are void.
-CLEAR = Notice("")
+CLEAR = TokenEvent("")
 
 
 def digest_of(letters: str) -> bytes:
@@ -56,7 +56,7 @@ class SimpleTokens:
     def __len__(self) -> int:
         return len(self._tokens)
 
-    def take(self, notices: Iterable[Notice], now: float) -> None:
+    def take(self, notices: Iterable[TokenEvent], now: float) -> None:
         """Learn what the log said."""
         for notice in notices:
             if not notice.name:

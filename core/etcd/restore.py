@@ -34,12 +34,12 @@ from .bbolt import DamagedDatabase
 from .schema import EtcdState
 from .snapshot import Import
 
-__all__ = ["Restored"]
+__all__ = ["RestoreJob"]
 
 Change: TypeAlias = tuple[str, bytes, "bytes | None"]
 
 
-class Restored:
+class RestoreJob:
     """One database on its way into a data directory.
 
     Args:

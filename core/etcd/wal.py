@@ -29,8 +29,8 @@ from .schema import StoredMember
 from .v2_store import apply_v2, read_store, v2_command
 
 __all__ = [
-    "CannotAdopt",
     "EtcdLog",
+    "MigrationError",
     "convert",
     "is_etcd_log",
     "is_new",
@@ -69,7 +69,7 @@ class _ChangedMember(StoredMember, frozen=True, kw_only=True, omit_defaults=True
     promoted: bool = msgspec.field(name="isPromote", default=False)
 
 
-class CannotAdopt(Rejected):
+class MigrationError(Rejected):
     """The directory of an etcd cannot be taken over; nothing in it was changed."""
 
 
@@ -174,7 +174,7 @@ def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> lis
     for index in range(1, applied + 1):
         entry = log.entries.get(index)
         if entry is None:
-            raise CannotAdopt(f"etcd's log lacks entry {index}")
+            raise MigrationError(f"etcd's log lacks entry {index}")
         if entry.type != _CONF_CHANGE:
             continue
         change = stored.ConfChange.FromString(entry.data)
@@ -302,7 +302,7 @@ def _command(entry: stored.RaftEntry) -> bytes:
     for name, command in _COMMANDS.items():
         if request.HasField(name) and not request.header.username:  # type: ignore[arg-type]
             return encode_command(command, 0, 0, getattr(request, name))
-    raise CannotAdopt(
+    raise MigrationError(
         f"entry {entry.index} is about users, or made by one, and has not reached etcd's database: let etcd"
         " start and stop once more"
     )

@@ -12,11 +12,11 @@ import msgspec
 
 from .. import rpc_errors
 from ..command import Command, Handled
-from ..mvcc.counters import Tally
+from ..mvcc.counters import Counters
 from ..mvcc.incremental import PAGE_KEYS, Steps, finish, sorted_in_pages
 from ..mvcc.record import Delta
 from ..mvcc.store import Store
-from ..mvcc.write_txn import Draft
+from ..mvcc.write_txn import WriteTxn
 from ..wire.proto import internal_pb2 as internal
 from ..wire.proto import rpc_pb2 as rpc
 from .lessor import Lease, Lessor
@@ -39,7 +39,7 @@ class LeaseCommands:
         self,
         store: Store,
         lessor: Lessor,
-        tally: Tally,
+        tally: Counters,
         *,
         change: Callable[[str, bytes, bytes | None], None],
         advance: Callable[[Delta], Steps[None]],
@@ -111,7 +111,7 @@ class LeaseCommands:
 
     def _deletion_of(self, lease: Lease) -> Steps[Delta]:
         """The deletion of a lease's keys."""
-        draft = Draft(self._store)
+        draft = WriteTxn(self._store)
         keys = yield from sorted_in_pages(lease.keys)
         for number, key in enumerate(keys, 1):
             record = draft.latest(key)

@@ -7,7 +7,7 @@ key in it; it visits them a page at a time (``mvcc.steps``).
 from __future__ import annotations
 
 from ..wire.proto import rpc_pb2 as rpc
-from .counters import Tally
+from .counters import Counters
 from .incremental import Steps
 from .pagination import Pageable, select_in_pages, wire_forms_in_pages
 from .ranges import range_end_of
@@ -16,7 +16,7 @@ from .record import Record, value_of
 __all__ = ["branches"]
 
 
-def branches(view: Pageable, request: rpc.TxnRequest, tally: Tally, path: list[bool]) -> Steps[None]:
+def branches(view: Pageable, request: rpc.TxnRequest, tally: Counters, path: list[bool]) -> Steps[None]:
     """Note in ``path`` whether each transaction succeeds: this one, then those of its branch, depth first."""
     succeeded = True
     for compare in request.compare:

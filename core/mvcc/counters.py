@@ -10,10 +10,10 @@ These numbers are this member's own and no part of the replicated state.
 
 from __future__ import annotations
 
-__all__ = ["Tally"]
+__all__ = ["Counters"]
 
 
-class Tally:
+class Counters:
     """Plain numbers since the start of the member."""
 
     __slots__ = ("deletes", "lease_seconds", "lease_ttls", "leases_revoked", "puts", "ranges", "txns")

@@ -20,13 +20,13 @@ from .. import rpc_errors
 from ..wire.proto import rpc_pb2 as rpc
 from ..wire.varint import encode_varint
 from .compare import branches
-from .counters import Tally
+from .counters import Counters
 from .incremental import PAGE_KEYS, Steps
 from .pagination import answer_in_pages, range_is_long, wire_forms_in_pages
 from .ranges import Readable, answer_range, range_end_of
 from .record import Delta, Event, Record, make_record, value_of
 from .store import Store
-from .write_txn import Draft
+from .write_txn import WriteTxn
 
 __all__ = ["evaluate_delete", "evaluate_put", "evaluate_txn", "is_read_only"]
 
@@ -38,7 +38,7 @@ _STEP_BYTES: Final = 128 << 10
 
 
 def evaluate_put(
-    store: Store, request: rpc.PutRequest, leases: Container[int], tally: Tally
+    store: Store, request: rpc.PutRequest, leases: Container[int], tally: Counters
 ) -> tuple[bytes, Delta]:
     """Evaluate one put on its own.
 
@@ -75,10 +75,10 @@ def evaluate_put(
 
 
 def evaluate_delete(
-    store: Store, request: rpc.DeleteRangeRequest, tally: Tally
+    store: Store, request: rpc.DeleteRangeRequest, tally: Counters
 ) -> Steps[tuple[list[bytes], Delta]]:
     """Evaluate one deletion on its own; deleting nothing takes no revision."""
-    draft = Draft(store)
+    draft = WriteTxn(store)
     before = tally.operations
     body = yield from _delete_body(draft, request, tally)
     tally.end(before)
@@ -86,7 +86,7 @@ def evaluate_delete(
 
 
 def evaluate_txn(
-    store: Store, request: rpc.TxnRequest, leases: Container[int], tally: Tally, *, writes: bool = True
+    store: Store, request: rpc.TxnRequest, leases: Container[int], tally: Counters, *, writes: bool = True
 ) -> Steps[tuple[list[bytes], Delta]]:
     """Evaluate a transaction; a read-only one yields an empty delta.
 
@@ -99,7 +99,7 @@ def evaluate_txn(
             FUTURE_REVISION); then nothing is done.
     """
     before = tally.operations
-    draft = Draft(store)
+    draft = WriteTxn(store)
     pinned = store.compacted
     store.pin(pinned)
     try:
@@ -154,7 +154,7 @@ def _chosen_operations(request: rpc.TxnRequest, path: Iterator[bool]) -> Iterato
             yield kind, operation
 
 
-def _check_puts(chosen: list[_Chosen], view: Readable, leases: Container[int], tally: Tally) -> None:
+def _check_puts(chosen: list[_Chosen], view: Readable, leases: Container[int], tally: Counters) -> None:
     for kind, operation in chosen:
         if kind != "request_put":
             continue
@@ -188,7 +188,7 @@ def _revision_header(revision: int) -> bytes:
 
 
 def _txn_body(
-    draft: Draft, request: rpc.TxnRequest, path: Iterator[bool], tally: Tally
+    draft: WriteTxn, request: rpc.TxnRequest, path: Iterator[bool], tally: Counters
 ) -> Steps[list[bytes]]:
     """A ``TxnResponse`` in parts; what has written or shown much makes a step of its own."""
     succeeded = next(path)
@@ -209,7 +209,7 @@ def _txn_body(
 
 
 def _long_answer(
-    draft: Draft, operation: rpc.RequestOp, path: Iterator[bool], tally: Tally
+    draft: WriteTxn, operation: rpc.RequestOp, path: Iterator[bool], tally: Counters
 ) -> Steps[list[bytes]]:
     """One serialised ``ResponseOp`` of anything but a put, in parts."""
     match operation.WhichOneof("request"):
@@ -233,14 +233,14 @@ def _long_answer(
     return [tag + encode_varint(len(header) + sum(map(len, body))) + header, *body]
 
 
-def _put_answer(draft: Draft, request: rpc.PutRequest, tally: Tally) -> bytes:
+def _put_answer(draft: WriteTxn, request: rpc.PutRequest, tally: Counters) -> bytes:
     """One serialised ``ResponseOp`` of a put."""
     body = _put_body(draft, request, tally)
     answer = _revision_header(draft.revision) + body
     return b"".join((b"\x12", encode_varint(len(answer)), answer))
 
 
-def _put_body(draft: Draft, request: rpc.PutRequest, tally: Tally) -> bytes:
+def _put_body(draft: WriteTxn, request: rpc.PutRequest, tally: Counters) -> bytes:
     value, lease = request.value, request.lease
     kept = request.ignore_value or request.ignore_lease
     tally.ranges += kept or request.prev_kv
@@ -253,7 +253,7 @@ def _put_body(draft: Draft, request: rpc.PutRequest, tally: Tally) -> bytes:
     return b""
 
 
-def _delete_body(draft: Draft, request: rpc.DeleteRangeRequest, tally: Tally) -> Steps[list[bytes]]:
+def _delete_body(draft: WriteTxn, request: rpc.DeleteRangeRequest, tally: Counters) -> Steps[list[bytes]]:
     """A ``DeleteRangeResponse`` in parts."""
     tally.deletes += 1
     tally.ranges += request.prev_kv

@@ -44,7 +44,7 @@ from .history import (
 from .incremental import PAGE_KEYS, Steps, finish
 from .key_index import KeyIndex
 from .record import Delta, Event, Record, share_key
-from .value_cache import Resident
+from .value_cache import ValueCache
 
 __all__ = ["Store"]
 
@@ -79,7 +79,7 @@ class Store:
     def __init__(self) -> None:
         self.revision = 1
         self.compacted = -1
-        self.resident = Resident()
+        self.resident = ValueCache()
         #: A part of the next revision is in (``advance_in_pages``), and not to be seen.
         self.advancing = False
         self.fresh: list[Record] = []

@@ -15,7 +15,7 @@ from ..errors import Corruption
 from .incremental import FIRST_BATCH, next_batch
 from .record import Record, drop_data, restore_data
 
-__all__ = ["RESIDENT_BYTES", "Fetch", "FetchAll", "Resident"]
+__all__ = ["RESIDENT_BYTES", "Fetch", "FetchAll", "ValueCache"]
 
 #: Wire forms that are on disk, too, are kept in memory up to so many bytes.
 RESIDENT_BYTES = 64 << 20
@@ -35,7 +35,7 @@ def _none_on_disk(records: Sequence[Record]) -> list[bytes]:
     return [_no_disk(record.mod_revision, record.sub) for record in records]
 
 
-class Resident:
+class ValueCache:
     """The wire forms of one store's records. ``limit`` is in bytes of those that are on disk, too."""
 
     __slots__ = ("_bytes", "_records", "fetch", "fetch_all", "limit")

@@ -16,10 +16,10 @@ from .incremental import PAGE_KEYS, Steps
 from .record import Delta, Event, Record, make_record, make_tombstone
 from .store import Store
 
-__all__ = ["Draft"]
+__all__ = ["WriteTxn"]
 
 
-class Draft:
+class WriteTxn:
     """A view with writes pending. Has the reading methods of ``Store`` that requests need."""
 
     __slots__ = ("_base", "_changed", "_events", "_unknown", "compacted", "store")

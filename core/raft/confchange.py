@@ -17,13 +17,13 @@ from msgspec.structs import replace
 
 from . import election, leader_lease, membership, proposals, read_index, replication
 from .progress import Progress
-from .state import Duty, Leadership, RaftState
+from .state import EffectsBuilder, Leadership, RaftState
 from .types import Applied, Entry
 
 __all__ = ["applied", "joined"]
 
 
-def applied(state: RaftState, event: Applied, duty: Duty) -> RaftState:
+def applied(state: RaftState, event: Applied, duty: EffectsBuilder) -> RaftState:
     """The state machine has applied the log up to an entry: the changes among it take effect."""
     if event.index <= state.applied_index or state.installing is not None:
         return state
@@ -40,7 +40,7 @@ def applied(state: RaftState, event: Applied, duty: Duty) -> RaftState:
     return proposals.leave_if_due(state, duty)
 
 
-def _take_effect(state: RaftState, entry: Entry, duty: Duty) -> RaftState:
+def _take_effect(state: RaftState, entry: Entry, duty: EffectsBuilder) -> RaftState:
     try:
         configuration = membership.changed(state.configuration, membership.decoded(entry.data))
     except membership.ImpossibleChange as error:
@@ -59,7 +59,7 @@ def _take_effect(state: RaftState, entry: Entry, duty: Duty) -> RaftState:
     return _led_on(state, state.leadership, entry.index, duty)
 
 
-def _led_on(state: RaftState, leadership: Leadership, index: int, duty: Duty) -> RaftState:
+def _led_on(state: RaftState, leadership: Leadership, index: int, duty: EffectsBuilder) -> RaftState:
     """The leader counts with, and replicates to, the members of the new configuration."""
     known = {peer.node_id: peer for peer in leadership.progress}
     next_index = max(state.log.last_index, state.log.base_index + 1)
@@ -84,6 +84,6 @@ def joined(member: int, next_index: int, session: int) -> Progress:
     return Progress(member, 0, next_index, session=session, active=True)
 
 
-def _with_reads(state: RaftState, duty: Duty) -> RaftState:
+def _with_reads(state: RaftState, duty: EffectsBuilder) -> RaftState:
     assert state.leadership is not None
     return read_index.confirm(state, duty) if state.leadership.reads else state

@@ -19,7 +19,7 @@ from . import follower, leader_lease, proposals, quorum, read_index, replication
 from .log import Log
 from .progress import Progress, ProgressState
 from .quorum import VoteResult
-from .state import Duty, Leadership, Lease, RaftState, election_timeout
+from .state import EffectsBuilder, Leadership, Lease, RaftState, election_timeout
 from .types import Role, Tick, TimeoutNow, VoteReply, VoteRequest
 
 __all__ = [
@@ -41,7 +41,7 @@ __all__ = [
 ]
 
 
-def tick(state: RaftState, event: Tick, duty: Duty) -> RaftState:
+def tick(state: RaftState, event: Tick, duty: EffectsBuilder) -> RaftState:
     """Let one tick pass: a leader sends heartbeats, anybody else comes closer to a campaign (5.2)."""
     if state.lease_guard:
         state = replace(state, lease_guard=state.lease_guard - 1)
@@ -53,7 +53,7 @@ def tick(state: RaftState, event: Tick, duty: Duty) -> RaftState:
     return replace(state, election_elapsed=elapsed)
 
 
-def _leader_tick(state: RaftState, leadership: Leadership, duty: Duty) -> RaftState:
+def _leader_tick(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> RaftState:
     elapsed = state.election_elapsed + 1
     if elapsed >= state.config.election_ticks:
         elapsed = 0
@@ -83,7 +83,7 @@ def _leader_tick(state: RaftState, leadership: Leadership, duty: Duty) -> RaftSt
     return replace(state, election_elapsed=elapsed, leadership=leadership)
 
 
-def _quorum_heard(state: RaftState, leadership: Leadership, duty: Duty) -> bool:
+def _quorum_heard(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> bool:
     """Whether the leader has heard a majority since it last asked itself (check-quorum, thesis 6.2)."""
     node_id = state.config.node_id
     heard = [peer.node_id for peer in leadership.progress if peer.active or peer.node_id == node_id]
@@ -93,7 +93,7 @@ def _quorum_heard(state: RaftState, leadership: Leadership, duty: Duty) -> bool:
     return False
 
 
-def become_follower(state: RaftState, term: int, leader_id: int, duty: Duty) -> RaftState:
+def become_follower(state: RaftState, term: int, leader_id: int, duty: EffectsBuilder) -> RaftState:
     """Follow ``leader_id`` (0: nobody) in ``term`` (>= the current one; 5.1); what a leader had is dropped.
 
     The election timer starts anew only when there is a leader to wait for, or when a leader steps down:
@@ -133,12 +133,12 @@ def may_campaign(state: RaftState) -> str:
     return ""
 
 
-def on_timeout_now(state: RaftState, message: TimeoutNow, duty: Duty) -> RaftState:
+def on_timeout_now(state: RaftState, message: TimeoutNow, duty: EffectsBuilder) -> RaftState:
     """The leader hands over: campaign at once, without pre-vote (thesis 3.10)."""
     return campaign(state, duty, forced=True)
 
 
-def campaign(state: RaftState, duty: Duty, *, forced: bool = False) -> RaftState:
+def campaign(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> RaftState:
     """The timeout has passed: ask for pre-votes (thesis 9.6), or for votes when pre-vote is off (5.2).
 
     Args:
@@ -172,7 +172,7 @@ def _won_alone(state: RaftState) -> bool:
     return quorum.vote_result(state.configuration, (state.config.node_id,)) == VoteResult.WON
 
 
-def _stand(state: RaftState, duty: Duty, *, forced: bool = False) -> RaftState:
+def _stand(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> RaftState:
     """Raise the term, vote for ourselves, and ask everybody else (5.2)."""
     node_id = state.config.node_id
     term = state.current_term + 1
@@ -237,7 +237,7 @@ def may_vote(state: RaftState, request: VoteRequest) -> bool:
     return state.voted_for == 0 and state.leader_id == 0
 
 
-def answer_vote(duty: Duty, reply: VoteReply) -> None:
+def answer_vote(duty: EffectsBuilder, reply: VoteReply) -> None:
     """Tell a granted vote, but only once term and vote are durable (figure 2, "persistent state")."""
     duty.send_after_persist += (reply,)
 
@@ -256,13 +256,13 @@ def vote_refusal(state: RaftState, request: VoteRequest, rule: str) -> VoteReply
     )
 
 
-def refuse_vote(state: RaftState, request: VoteRequest, rule: str, duty: Duty) -> None:
+def refuse_vote(state: RaftState, request: VoteRequest, rule: str, duty: EffectsBuilder) -> None:
     """Answer no at once: a refusal promises nothing, so it need not wait for the disk."""
     duty.refuse(rule, f"candidate {request.sender} in term {request.term}")
     duty.send += (vote_refusal(state, request, rule),)
 
 
-def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: Duty) -> RaftState:
+def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: EffectsBuilder) -> RaftState:
     """Learn from a candidate, or from who refuses one, what is committed; true whatever the terms.
 
     A configuration counts once it is applied, so whoever must give or get the decisive vote may not know yet
@@ -281,7 +281,7 @@ def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: Duty) 
     return state
 
 
-def on_vote_request(state: RaftState, request: VoteRequest, duty: Duty) -> RaftState:
+def on_vote_request(state: RaftState, request: VoteRequest, duty: EffectsBuilder) -> RaftState:
     """Grant or refuse a vote or pre-vote (figure 2, RequestVote); the request's term is not below ours."""
     if leader_lease.promises_kept(state) and not request.forced:  # thesis 6.4.1
         refuse_vote(state, request, "vote/leader-alive", duty)
@@ -306,7 +306,7 @@ def on_vote_request(state: RaftState, request: VoteRequest, duty: Duty) -> RaftS
     return replace(state, voted_for=request.sender, election_elapsed=0)
 
 
-def on_vote_reply(state: RaftState, reply: VoteReply, duty: Duty) -> RaftState:
+def on_vote_reply(state: RaftState, reply: VoteReply, duty: EffectsBuilder) -> RaftState:
     """Count a vote; a majority makes a pre-candidate stand and a candidate lead (5.2)."""
     asked = Role.PRE_CANDIDATE if reply.pre_vote else Role.CANDIDATE
     if state.role != asked:
@@ -330,7 +330,7 @@ def on_vote_reply(state: RaftState, reply: VoteReply, duty: Duty) -> RaftState:
     return state
 
 
-def become_leader(state: RaftState, duty: Duty) -> RaftState:
+def become_leader(state: RaftState, duty: EffectsBuilder) -> RaftState:
     """Lead the current term: nothing is known about the others' logs; begin with an empty entry.
 
     The empty entry is what lets a leader commit (5.4.2), and so serve reads (thesis 6.4), without waiting

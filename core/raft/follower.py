@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from ..errors import Corruption
 from .log import Log
-from .state import Duty, RaftState
+from .state import EffectsBuilder, RaftState
 from .types import AppendReply, AppendRequest, Entry, HeartbeatReply, HeartbeatRequest
 
 __all__ = [
@@ -58,12 +58,12 @@ def commit_told(request: AppendRequest) -> int:
     return min(request.leader_commit, request.prev_log_index + len(request.entries))
 
 
-def acknowledge(duty: Duty, reply: AppendReply) -> None:
+def acknowledge(duty: EffectsBuilder, reply: AppendReply) -> None:
     """Tell the leader that entries are held, but only once they are durable (figure 2)."""
     duty.send_after_persist += (reply,)
 
 
-def on_append_request(state: RaftState, request: AppendRequest, duty: Duty) -> RaftState:
+def on_append_request(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> RaftState:
     """Accept the leader's entries if the one before them agrees; else tell where logs may agree (5.3)."""
     log = state.log
     prev = request.prev_log_index
@@ -126,7 +126,7 @@ def learn_commit(state: RaftState, index: int, term: int) -> RaftState:
     return replace(state, commit_index=index)
 
 
-def _acknowledge_committed(state: RaftState, request: AppendRequest, duty: Duty) -> None:
+def _acknowledge_committed(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> None:
     """What a snapshot stands for is committed, so the leader has it, too (figure 3, leader completeness)."""
     acknowledge(
         duty,
@@ -141,7 +141,7 @@ def _acknowledge_committed(state: RaftState, request: AppendRequest, duty: Duty)
     )
 
 
-def _refuse_append(state: RaftState, request: AppendRequest, duty: Duty) -> None:
+def _refuse_append(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> None:
     hint = state.log.last_not_after_term(request.prev_log_index, request.prev_log_term)
     detail = f"entry {request.prev_log_index} of term {request.prev_log_term}"
     duty.refuse("append/no-match", detail)
@@ -160,7 +160,7 @@ def _refuse_append(state: RaftState, request: AppendRequest, duty: Duty) -> None
     )
 
 
-def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, duty: Duty) -> RaftState:
+def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, duty: EffectsBuilder) -> RaftState:
     """The leader is alive, and has committed an entry that this node has confirmed (figure 3, log matching).
 
     Whoever holds that very entry commits up to it. Whoever does not holds less than was confirmed: by this

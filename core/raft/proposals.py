@@ -17,7 +17,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from . import membership, read_index, replication
-from .state import Duty, Leadership, RaftState
+from .state import EffectsBuilder, Leadership, RaftState
 from .types import (
     ConfChange,
     EntryKind,
@@ -37,7 +37,7 @@ __all__ = [
 ]
 
 
-def propose(state: RaftState, event: Propose, duty: Duty) -> RaftState:
+def propose(state: RaftState, event: Propose, duty: EffectsBuilder) -> RaftState:
     """Append as leader, hand over to the leader, or tell that there is none."""
     leadership = state.leadership
     if leadership is not None:
@@ -56,7 +56,7 @@ def propose(state: RaftState, event: Propose, duty: Duty) -> RaftState:
     return state
 
 
-def propose_conf_change(state: RaftState, event: ProposeConfChange, duty: Duty) -> RaftState:
+def propose_conf_change(state: RaftState, event: ProposeConfChange, duty: EffectsBuilder) -> RaftState:
     """The same for a configuration change."""
     change = event.change
     if state.leadership is not None:
@@ -77,7 +77,7 @@ def propose_conf_change(state: RaftState, event: ProposeConfChange, duty: Duty) 
     return state
 
 
-def on_propose_request(state: RaftState, message: ProposeRequest, duty: Duty) -> RaftState:
+def on_propose_request(state: RaftState, message: ProposeRequest, duty: EffectsBuilder) -> RaftState:
     """A member's forwarded proposals: append them, or hand them on, or refuse them."""
     if state.leadership is None:
         return _not_leader(state, message, duty)
@@ -93,7 +93,7 @@ def on_propose_request(state: RaftState, message: ProposeRequest, duty: Duty) ->
     return state
 
 
-def _not_leader(state: RaftState, message: ProposeRequest, duty: Duty) -> RaftState:
+def _not_leader(state: RaftState, message: ProposeRequest, duty: EffectsBuilder) -> RaftState:
     # Handed on only by those who know better than the sender, so that no two nodes can play ping-pong.
     if message.term < state.current_term and state.leader_id not in (0, message.sender):
         duty.send += (
@@ -119,7 +119,9 @@ def _decodable(changes: tuple[bytes, ...]) -> tuple[ConfChange, ...]:
     return tuple(found)
 
 
-def _append(state: RaftState, leadership: Leadership, entries: tuple[bytes, ...], duty: Duty) -> RaftState:
+def _append(
+    state: RaftState, leadership: Leadership, entries: tuple[bytes, ...], duty: EffectsBuilder
+) -> RaftState:
     if leadership.transfer_target:
         duty.dropped += entries
         duty.refuse("propose/transferring", f"{len(entries)} entries, to {leadership.transfer_target}")
@@ -147,7 +149,7 @@ def change_pending(state: RaftState, leadership: Leadership) -> bool:
 
 
 def _append_conf_change(
-    state: RaftState, leadership: Leadership, change: ConfChange, duty: Duty
+    state: RaftState, leadership: Leadership, change: ConfChange, duty: EffectsBuilder
 ) -> RaftState:
     rule, detail = "", ""
     if leadership.transfer_target:
@@ -168,7 +170,7 @@ def _append_conf_change(
     return append_conf_change(state, change, duty)
 
 
-def leave_if_due(state: RaftState, duty: Duty) -> RaftState:
+def leave_if_due(state: RaftState, duty: EffectsBuilder) -> RaftState:
     """Whoever leads in a joint configuration leaves it, once all that it found in its log is applied.
 
     Not while it hands over: the target would lack the entry, and lose the election (thesis 3.10). It is the
@@ -182,7 +184,7 @@ def leave_if_due(state: RaftState, duty: Duty) -> RaftState:
     return append_conf_change(state, ConfChange(), duty)
 
 
-def append_conf_change(state: RaftState, change: ConfChange, duty: Duty) -> RaftState:
+def append_conf_change(state: RaftState, change: ConfChange, duty: EffectsBuilder) -> RaftState:
     """Append a change that may be made; no other one is taken until it is applied."""
     state = replication.append(state, (encode_conf_change(change),), duty, EntryKind.CONF_CHANGE)
     assert state.leadership is not None

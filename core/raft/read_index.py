@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from . import leader_lease, quorum
 from .heartbeats import heartbeat_to, known_commit
-from .state import Duty, Leadership, PendingRead, RaftState
+from .state import EffectsBuilder, Leadership, PendingRead, RaftState
 from .types import ReadIndex, ReadIndexReply, ReadIndexRequest, ReadState
 
 __all__ = [
@@ -42,7 +42,7 @@ def leader_is_ready(state: RaftState) -> bool:
     return state.log.term_at(state.commit_index) == state.current_term
 
 
-def read_index(state: RaftState, event: ReadIndex, duty: Duty) -> RaftState:
+def read_index(state: RaftState, event: ReadIndex, duty: EffectsBuilder) -> RaftState:
     """This member's own question: take part in a round, forward it, or tell that there is no leader."""
     if state.leadership is not None:
         return _enter(state, state.config.node_id, event.context, duty)
@@ -58,7 +58,7 @@ def read_index(state: RaftState, event: ReadIndex, duty: Duty) -> RaftState:
     return state
 
 
-def on_read_index_request(state: RaftState, message: ReadIndexRequest, duty: Duty) -> RaftState:
+def on_read_index_request(state: RaftState, message: ReadIndexRequest, duty: EffectsBuilder) -> RaftState:
     """Another member's question; one that reaches a node which does not lead is not answered."""
     if state.leadership is None:
         duty.refuse("read/not-leader", f"context {message.context} of {message.sender}")
@@ -66,13 +66,13 @@ def on_read_index_request(state: RaftState, message: ReadIndexRequest, duty: Dut
     return _enter(state, message.sender, message.context, duty)
 
 
-def on_read_index_reply(state: RaftState, message: ReadIndexReply, duty: Duty) -> RaftState:
+def on_read_index_reply(state: RaftState, message: ReadIndexReply, duty: EffectsBuilder) -> RaftState:
     """The leader's answer. True whatever happened since: it was confirmed after the question was asked."""
     duty.reads += (ReadState(message.context, message.read_index),)
     return state
 
 
-def _enter(state: RaftState, asker: int, context: int, duty: Duty) -> RaftState:
+def _enter(state: RaftState, asker: int, context: int, duty: EffectsBuilder) -> RaftState:
     """Take a read in at the leader: the steps of thesis 6.4, beginning with 1."""
     leadership = state.leadership
     assert leadership is not None
@@ -91,7 +91,7 @@ def _enter(state: RaftState, asker: int, context: int, duty: Duty) -> RaftState:
     return _start_round(replace(state, leadership=leadership), duty)
 
 
-def start_waiting(state: RaftState, duty: Duty) -> RaftState:
+def start_waiting(state: RaftState, duty: EffectsBuilder) -> RaftState:
     """The first commit of the leader's term: reads that waited for it take part in the next round."""
     leadership = state.leadership
     assert leadership is not None
@@ -112,7 +112,7 @@ def with_new_round(leadership: Leadership) -> Leadership:
     return leadership
 
 
-def _start_round(state: RaftState, duty: Duty) -> RaftState:
+def _start_round(state: RaftState, duty: EffectsBuilder) -> RaftState:
     leadership = state.leadership
     assert leadership is not None
     leadership = with_new_round(leadership)
@@ -124,7 +124,7 @@ def _start_round(state: RaftState, duty: Duty) -> RaftState:
     return confirm(replace(state, leadership=leadership), duty)
 
 
-def confirm(state: RaftState, duty: Duty) -> RaftState:
+def confirm(state: RaftState, duty: EffectsBuilder) -> RaftState:
     """Answer the reads whose round a majority has confirmed (thesis 6.4); start the next if reads wait."""
     leadership = state.leadership
     assert leadership is not None
@@ -145,7 +145,7 @@ def confirm(state: RaftState, duty: Duty) -> RaftState:
     return state
 
 
-def _answer(state: RaftState, read: PendingRead, duty: Duty) -> None:
+def _answer(state: RaftState, read: PendingRead, duty: EffectsBuilder) -> None:
     if read.asker == state.config.node_id:
         duty.reads += (ReadState(read.context, read.read_index),)
         return
@@ -160,7 +160,7 @@ def _answer(state: RaftState, read: PendingRead, duty: Duty) -> None:
     )
 
 
-def drop(state: RaftState, leadership: Leadership, duty: Duty) -> None:
+def drop(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> None:
     """The leader steps down: its own unconfirmed reads are told; other members ask again by themselves."""
     if leadership.reads:
         own = [read.context for read in leadership.reads if read.asker == state.config.node_id]

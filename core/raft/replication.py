@@ -18,7 +18,7 @@ from . import progress as peers
 from .heartbeats import heartbeat_to, known_commit
 from .log import Log
 from .progress import Progress, ProgressState
-from .state import Config, Duty, Leadership, RaftState
+from .state import Config, EffectsBuilder, Leadership, RaftState
 from .types import (
     AppendReply,
     AppendRequest,
@@ -47,7 +47,7 @@ _SNAPSHOT = int(ProgressState.SNAPSHOT)
 # --- the leader appends and sends -----------------------------------------------------------------------
 
 
-def append(state: RaftState, data: tuple[bytes, ...], duty: Duty, kind: int = 0) -> RaftState:
+def append(state: RaftState, data: tuple[bytes, ...], duty: EffectsBuilder, kind: int = 0) -> RaftState:
     """Append entries of the current term to the leader's log and send them to everybody who may get them."""
     leadership = state.leadership
     assert leadership is not None
@@ -95,7 +95,7 @@ def _has_room(config: Config, peer: Progress) -> bool:
     return not config.max_inflight_bytes or sum(peer.inflight_bytes) < config.max_inflight_bytes
 
 
-def _send_append(state: RaftState, log: Log, peer: Progress, duty: Duty) -> Progress:
+def _send_append(state: RaftState, log: Log, peer: Progress, duty: EffectsBuilder) -> Progress:
     """Send ``peer`` what it lacks, as far as its window allows; an empty append when it lacks nothing."""
     config = state.config
     if not _vote_is_durable(state):
@@ -143,7 +143,7 @@ def _vote_is_durable(state: RaftState) -> bool:
     return quorum.vote_result(state.configuration, (state.config.node_id,)) != quorum.VoteResult.WON
 
 
-def heartbeat(state: RaftState, leadership: Leadership, duty: Duty) -> Leadership:
+def heartbeat(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> Leadership:
     """Send everybody a heartbeat, and ask where a member is whose pipeline has stood still for a beat."""
     if not _vote_is_durable(state):
         return leadership
@@ -166,7 +166,7 @@ def heartbeat(state: RaftState, leadership: Leadership, duty: Duty) -> Leadershi
     return replace(leadership, progress=tuple(progress))
 
 
-def _ask(state: RaftState, peer: Progress, duty: Duty) -> Progress:
+def _ask(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
     """Send an empty append behind all that is in flight: its answer tells whether something was lost."""
     previous = peer.next_index - 1
     if previous < state.log.base_index:
@@ -189,7 +189,7 @@ def _ask(state: RaftState, peer: Progress, duty: Duty) -> Progress:
 # --- the leader hears ----------------------------------------------------------------------------------
 
 
-def persisted(state: RaftState, event: Persisted, duty: Duty) -> RaftState:
+def persisted(state: RaftState, event: Persisted, duty: EffectsBuilder) -> RaftState:
     """The log is durable up to an entry, if that entry is still the one that was written (thesis 10.2.1)."""
     index = event.index
     replaced = state.log.term_at(index) != event.term or 0 < event.under < state.conflict_term
@@ -212,7 +212,7 @@ def _member(state: RaftState, node_id: int) -> int:
     return members.index(node_id) if node_id in members else -1
 
 
-def on_append_reply(state: RaftState, reply: AppendReply, duty: Duty) -> RaftState:
+def on_append_reply(state: RaftState, reply: AppendReply, duty: EffectsBuilder) -> RaftState:
     """A member holds more of the log, or refuses because its log does not agree there (5.3)."""
     leadership = state.leadership
     if leadership is None:
@@ -264,7 +264,9 @@ def may_commit(log: Log, index: int, current_term: int) -> bool:
     return log.term_at(index) == current_term
 
 
-def _hold(state: RaftState, leadership: Leadership, position: int, match_index: int, duty: Duty) -> RaftState:
+def _hold(
+    state: RaftState, leadership: Leadership, position: int, match_index: int, duty: EffectsBuilder
+) -> RaftState:
     """A member holds the log durably up to ``match_index``: commit what a majority holds (5.3), and send."""
     progress = list(leadership.progress)
     peer = progress[position] = peers.acknowledged(progress[position], match_index)
@@ -279,7 +281,7 @@ def _hold(state: RaftState, leadership: Leadership, position: int, match_index: 
 
 
 def _commit(
-    state: RaftState, leadership: Leadership, progress: list[Progress], commit: int, duty: Duty
+    state: RaftState, leadership: Leadership, progress: list[Progress], commit: int, duty: EffectsBuilder
 ) -> RaftState:
     """A majority holds the log up to ``commit``, of the own term (5.3, 5.4.2): count it off, and tell."""
     reads_wait = bool(leadership.reads) and not read_index.leader_is_ready(state)
@@ -297,7 +299,7 @@ def _commit(
     return read_index.start_waiting(state, duty) if reads_wait else state
 
 
-def _send_due(state: RaftState, peer: Progress, duty: Duty) -> Progress:
+def _send_due(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
     """Send entries the peer lacks; if it lacks none but does not know the commit index, a notice of that."""
     if peer.next_index <= state.log.last_index:
         peer = _send_append(state, state.log, peer, duty)
@@ -308,7 +310,7 @@ def _send_due(state: RaftState, peer: Progress, duty: Duty) -> Progress:
     return replace(peer, told_commit=told)
 
 
-def recount(state: RaftState, duty: Duty) -> RaftState:
+def recount(state: RaftState, duty: EffectsBuilder) -> RaftState:
     """The configuration has changed: commit what its majority holds, and send everybody what is due."""
     leadership = state.leadership
     assert leadership is not None
@@ -323,7 +325,7 @@ def recount(state: RaftState, duty: Duty) -> RaftState:
     return replace(state, leadership=replace(leadership, progress=tuple(progress)))
 
 
-def unreachable(state: RaftState, event: Unreachable, duty: Duty) -> RaftState:
+def unreachable(state: RaftState, event: Unreachable, duty: EffectsBuilder) -> RaftState:
     """The connection to a member was lost: what was in flight is probed for, once it answers again."""
     leadership = state.leadership
     position = _member(state, event.member)
@@ -332,7 +334,7 @@ def unreachable(state: RaftState, event: Unreachable, duty: Duty) -> RaftState:
     return _with_peer(state, leadership, position, peers.unreachable(leadership.progress[position]))
 
 
-def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, duty: Duty) -> RaftState:
+def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, duty: EffectsBuilder) -> RaftState:
     """A member still follows: note it, confirm read rounds, and repeat a probe that may have been lost."""
     leadership = state.leadership
     if leadership is None:
@@ -364,7 +366,7 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, duty: Duty) -> R
     return read_index.confirm(state, duty) if leadership.reads else state
 
 
-def _tell_what_is_lost(state: RaftState, peer: Progress, reply: HeartbeatReply, duty: Duty) -> None:
+def _tell_what_is_lost(state: RaftState, peer: Progress, reply: HeartbeatReply, duty: EffectsBuilder) -> None:
     """A member lacks what a heartbeat told. If this life of it had confirmed that, its disk has failed.
 
     It had confirmed it before the heartbeat left, and answered after that, all in one session. What the

@@ -19,7 +19,7 @@ from . import membership
 from . import progress as peers
 from .log import empty_log
 from .progress import Progress, ProgressState
-from .state import Duty, RaftState
+from .state import EffectsBuilder, RaftState
 from .types import AppendReply, SnapshotInstalled, SnapshotMeta, SnapshotReady, SnapshotRequest, SnapshotSent
 
 __all__ = ["installed", "on_snapshot_request", "ready", "send", "sent", "snapshot_meta"]
@@ -31,7 +31,7 @@ def snapshot_meta(state: RaftState) -> SnapshotMeta:
     return membership.meta_of(state.configuration, index, state.log.term_at(index))
 
 
-def ready(state: RaftState, event: SnapshotReady, duty: Duty) -> RaftState:
+def ready(state: RaftState, event: SnapshotReady, duty: EffectsBuilder) -> RaftState:
     """The state machine is durable up to an entry: forget what may be forgotten."""
     meta, log = event.meta, state.log
     newest = log.base_index if state.snapshot is None else state.snapshot.index
@@ -48,7 +48,7 @@ def ready(state: RaftState, event: SnapshotReady, duty: Duty) -> RaftState:
 # --- the leader sends ------------------------------------------------------------------------------------
 
 
-def send(state: RaftState, peer: Progress, duty: Duty) -> Progress:
+def send(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
     """Have a snapshot sent to a member whose next entry is gone; one that is silent has to answer first."""
     if not peer.active:
         return replace(peers.rewound(peer, peer.match_index + 1), probe_wait=1)
@@ -66,7 +66,7 @@ def send(state: RaftState, peer: Progress, duty: Duty) -> Progress:
     return peers.awaiting_snapshot(peer, meta.index)
 
 
-def sent(state: RaftState, event: SnapshotSent, duty: Duty) -> RaftState:
+def sent(state: RaftState, event: SnapshotSent, duty: EffectsBuilder) -> RaftState:
     """A transfer has ended. The acknowledgement may have come before; then this says nothing new."""
     leadership = state.leadership
     if leadership is None:
@@ -85,7 +85,7 @@ def sent(state: RaftState, event: SnapshotSent, duty: Duty) -> RaftState:
 # --- the follower loads ----------------------------------------------------------------------------------
 
 
-def on_snapshot_request(state: RaftState, request: SnapshotRequest, duty: Duty) -> RaftState:
+def on_snapshot_request(state: RaftState, request: SnapshotRequest, duty: EffectsBuilder) -> RaftState:
     """Load the leader's snapshot, unless the log holds all of it already (figure 13, steps 5 to 8)."""
     meta = request.meta
     state = replace(state, election_elapsed=0)
@@ -118,7 +118,7 @@ def on_snapshot_request(state: RaftState, request: SnapshotRequest, duty: Duty) 
     )
 
 
-def installed(state: RaftState, event: SnapshotInstalled, duty: Duty) -> RaftState:
+def installed(state: RaftState, event: SnapshotInstalled, duty: EffectsBuilder) -> RaftState:
     """The snapshot is durable and loaded: only now it may be acknowledged (7; figure 2)."""
     request = state.installing
     if request is None or event.index != request.meta.index:
@@ -137,7 +137,7 @@ def installed(state: RaftState, event: SnapshotInstalled, duty: Duty) -> RaftSta
     )
 
 
-def _acknowledge(state: RaftState, request: SnapshotRequest, index: int, duty: Duty) -> None:
+def _acknowledge(state: RaftState, request: SnapshotRequest, index: int, duty: EffectsBuilder) -> None:
     duty.send_after_persist += (
         AppendReply(
             sender=state.config.node_id,

@@ -1,8 +1,8 @@
 """The state of one Raft node: a frozen value. ``restart`` makes the first one, ``step`` all others.
 
 Names follow figure 2 of Ongaro and Ousterhout 2014. What only a leader has is in ``Leadership``, which is
-None in every other role. ``Duty`` gathers what a step owes the world while the step runs; it never leaves
-``step``.
+None in every other role. ``EffectsBuilder`` gathers what a step owes the world while the step runs; it never
+leaves ``step``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .types import (
     Entry,
     Message,
     ReadState,
-    Refusal,
+    Rejection,
     Role,
     SnapshotMeta,
     SnapshotRequest,
@@ -29,7 +29,7 @@ from .types import (
 
 __all__ = [
     "Config",
-    "Duty",
+    "EffectsBuilder",
     "Leadership",
     "Lease",
     "PendingRead",
@@ -160,7 +160,7 @@ class Transition(NamedTuple):
     effects: Effects
 
 
-class Duty(msgspec.Struct):
+class EffectsBuilder(msgspec.Struct):
     """Effects under construction; what follows from old and new state is added at the end of a step."""
 
     entries: tuple[Entry, ...] = ()
@@ -169,14 +169,14 @@ class Duty(msgspec.Struct):
     reads: tuple[ReadState, ...] = ()
     dropped_reads: tuple[int, ...] = ()
     dropped: tuple[bytes, ...] = ()
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[Rejection, ...] = ()
     install: SnapshotMeta | None = None
     dropped_conf_changes: tuple[ConfChange, ...] = ()
     configuration: SnapshotMeta | None = None
 
     def refuse(self, rule: str, detail: str = "") -> None:
         """Note that ``rule`` (a key of ``refusals.RULES``) stopped something."""
-        self.refusals += (Refusal(rule, detail),)
+        self.refusals += (Rejection(rule, detail),)
 
 
 def election_timeout(config: Config, term: int, campaigns: int) -> int:

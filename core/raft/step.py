@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from ..errors import Corruption
 from . import confchange, election, follower, proposals, read_index, replication, snapshot, transfer
-from .state import Duty, RaftState, Transition
+from .state import EffectsBuilder, RaftState, Transition
 from .types import (
     AppendReply,
     AppendRequest,
@@ -54,7 +54,7 @@ from .types import (
 __all__ = ["NO_EFFECTS", "step"]
 
 NO_EFFECTS = Effects()
-_NO_DUTY = Duty()
+_NO_DUTY = EffectsBuilder()
 _new = tuple.__new__  # half the price of the named tuple's own constructor
 
 
@@ -68,7 +68,7 @@ def step(state: RaftState, event: Event) -> Transition:
         Corruption: a message proves that durable entries were lost or that a committed entry would be
             replaced. The state is as before; the node must stop.
     """
-    duty = Duty()
+    duty = EffectsBuilder()
     after: RaftState = _EVENTS[type(event)](state, event, duty)
     # What is committed is handed out once the own disk has it, too, whichever of the two came last.
     if after.released_index < after.commit_index and after.released_index < after.persisted_index:
@@ -78,7 +78,7 @@ def step(state: RaftState, event: Event) -> Transition:
     return _new(Transition, (after, _effects(state, after, duty)))
 
 
-def _effects(before: RaftState, after: RaftState, duty: Duty) -> Effects:
+def _effects(before: RaftState, after: RaftState, duty: EffectsBuilder) -> Effects:
     """Complete the duties of a step by what the two states tell."""
     hard_state = soft_state = None
     term = after.current_term
@@ -114,7 +114,7 @@ def _effects(before: RaftState, after: RaftState, duty: Duty) -> Effects:
     )
 
 
-def _receive(state: RaftState, event: Receive, duty: Duty) -> RaftState:
+def _receive(state: RaftState, event: Receive, duty: EffectsBuilder) -> RaftState:
     message = event.message
     if message.to != state.config.node_id:
         duty.refuse("message/stranger", f"for {message.to}")
@@ -143,7 +143,7 @@ def _receive(state: RaftState, event: Receive, duty: Duty) -> RaftState:
     return after
 
 
-def _newer_term(state: RaftState, message: Message, duty: Duty) -> RaftState | None:
+def _newer_term(state: RaftState, message: Message, duty: EffectsBuilder) -> RaftState | None:
     """What a message of a newer term makes of us before it is handled (5.1); None: it is not handled at all.
 
     A request for a vote that would disturb a leader does not even bring its term (thesis 4.2.3), nor does one
@@ -164,7 +164,7 @@ def _newer_term(state: RaftState, message: Message, duty: Duty) -> RaftState | N
     return election.become_follower(state, message.term, leader_id, duty)
 
 
-def _older_term(state: RaftState, message: Message, duty: Duty) -> None:
+def _older_term(state: RaftState, message: Message, duty: EffectsBuilder) -> None:
     """Refuse a message of an older term (5.1); tell its sender the newer one if that can matter to it."""
     duty.refuse("term/stale", f"{type(message).__name__} of {message.sender} in term {message.term}")
     if type(message) is VoteRequest:
@@ -182,7 +182,7 @@ def _older_term(state: RaftState, message: Message, duty: Duty) -> None:
 
 
 # Handlers of one kind of event or message each; the key fixes the type of the second argument.
-_Handler = Callable[[RaftState, Any, Duty], RaftState]
+_Handler = Callable[[RaftState, Any, EffectsBuilder], RaftState]
 
 _EVENTS: dict[type, _Handler] = {
     Tick: election.tick,

@@ -13,13 +13,13 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from . import leader_lease
-from .state import Duty, Leadership, RaftState
+from .state import EffectsBuilder, Leadership, RaftState
 from .types import TimeoutNow, TransferLeader, TransferRequest
 
 __all__ = ["hand_over", "on_transfer_request", "tick", "transfer_leader"]
 
 
-def transfer_leader(state: RaftState, event: TransferLeader, duty: Duty) -> RaftState:
+def transfer_leader(state: RaftState, event: TransferLeader, duty: EffectsBuilder) -> RaftState:
     """Hand over as leader, or tell the leader to."""
     if state.leadership is not None:
         return _start(state, state.leadership, event.target, duty)
@@ -34,7 +34,7 @@ def transfer_leader(state: RaftState, event: TransferLeader, duty: Duty) -> Raft
     return state
 
 
-def on_transfer_request(state: RaftState, message: TransferRequest, duty: Duty) -> RaftState:
+def on_transfer_request(state: RaftState, message: TransferRequest, duty: EffectsBuilder) -> RaftState:
     """Another member asks the leader to hand over; a node that does not lead ignores it."""
     if state.leadership is None:
         duty.refuse("transfer/not-leader", f"to {message.target}")
@@ -42,7 +42,7 @@ def on_transfer_request(state: RaftState, message: TransferRequest, duty: Duty) 
     return _start(state, state.leadership, message.target, duty)
 
 
-def _start(state: RaftState, leadership: Leadership, target: int, duty: Duty) -> RaftState:
+def _start(state: RaftState, leadership: Leadership, target: int, duty: EffectsBuilder) -> RaftState:
     target = target or _most_up_to_date(state, leadership)
     rule = ""
     if target == state.config.node_id:  # thesis 3.10, here and below
@@ -73,7 +73,7 @@ def _most_up_to_date(state: RaftState, leadership: Leadership) -> int:
     return 0 if best is None else best.node_id
 
 
-def hand_over(state: RaftState, duty: Duty) -> None:
+def hand_over(state: RaftState, duty: EffectsBuilder) -> None:
     """Tell the target to campaign if it holds the whole log; if not yet, its answers lead here (3.10)."""
     leadership = state.leadership
     assert leadership is not None
@@ -83,7 +83,7 @@ def hand_over(state: RaftState, duty: Duty) -> None:
             duty.send += (TimeoutNow(sender=state.config.node_id, to=target, term=state.current_term),)
 
 
-def tick(state: RaftState, leadership: Leadership, duty: Duty) -> Leadership:
+def tick(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> Leadership:
     """Let one tick pass while a transfer is under way; give it up after an election timeout."""
     elapsed = leadership.transfer_elapsed + 1
     if elapsed < state.config.election_ticks:

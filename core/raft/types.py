@@ -39,7 +39,7 @@ __all__ = [
     "ReadIndexRequest",
     "ReadState",
     "Receive",
-    "Refusal",
+    "Rejection",
     "Role",
     "SnapshotInstalled",
     "SnapshotMeta",
@@ -396,7 +396,7 @@ class ReadState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     read_index: int
 
 
-class Refusal(msgspec.Struct, frozen=True, array_like=True):
+class Rejection(msgspec.Struct, frozen=True, array_like=True):
     """Why something was refused or ignored, for traces and the player."""
 
     rule: str  # a key of core.raft.refusals.RULES, e.g. "vote/log-not-up-to-date"
@@ -428,7 +428,7 @@ class Effects(msgspec.Struct, frozen=True, array_like=True):
     dropped_reads: tuple[int, ...] = ()
     dropped: tuple[bytes, ...] = ()
     soft_state: SoftState | None = None
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[Rejection, ...] = ()
     install: SnapshotMeta | None = None
     dropped_conf_changes: tuple[ConfChange, ...] = ()
     configuration: SnapshotMeta | None = None  # index and term: of the entry that changed it

@@ -28,7 +28,7 @@ from .fingerprint import contradicts, is_code
 from .state import State
 from .table import older_than_the_log
 
-__all__ = ["Machines", "NotEverywhere", "renumbered_rows", "restored_rows", "saved_rows"]
+__all__ = ["Machines", "UnsupportedByMembers", "renumbered_rows", "restored_rows", "saved_rows"]
 
 _ROWS: Final = "machine"  # machine NUL row
 _VERSIONS: Final = "machine_version"  # machine -> the version in force
@@ -39,7 +39,7 @@ _RESULT: Final = b"\x12"  # the field ``result`` of a ``CallResponse``
 Row = tuple[str, bytes, bytes]
 
 
-class NotEverywhere(RpcRejected):
+class UnsupportedByMembers(RpcRejected):
     """Some members cannot carry out a call, so it may not get into the log."""
 
     def __init__(self, what: str, lacking: Iterable[MemberView]) -> None:
@@ -125,7 +125,7 @@ class Machines:
             raise _unknown(name, method, definition, self.definitions)
         version = self.in_force.get(name, 0)
         if not version or f"{name}.{method}" not in self.in_force:
-            raise NotEverywhere(f"{name}.{method}", self.lacking(f"{name}.{method}"))
+            raise UnsupportedByMembers(f"{name}.{method}", self.lacking(f"{name}.{method}"))
         return version
 
     def together(self, request: rpc.CallManyRequest) -> rpc.CallRequest:

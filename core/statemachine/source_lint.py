@@ -125,7 +125,8 @@ def _swallowed_errors(tree: ast.FunctionDef) -> Iterator[_Finding]:
             yield (
                 node,
                 (
-                    f"swallows {name}, which includes errors that only one member may get, such as running out of"
+                    f"swallows {name}, which includes errors that only one member may get, "
+                    "such as running out of"
                     " memory or stack. Catch a more specific error, or end the handler with raise"
                 ),
             )
@@ -189,8 +190,10 @@ class _BuiltinSets:
                     yield (
                         one,
                         (
-                            f"depends on the order of the set {ast.unparse(one)}, which is neither read from a"
-                            " field nor an argument, so its order differs between members. Use sorted() or min()"
+                            f"depends on the order of the set {ast.unparse(one)}, which is neither "
+                            "read from a"
+                            " field nor an argument, so its order differs between members."
+                            " Use sorted() or min()"
                         ),
                     )
 

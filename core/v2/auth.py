@@ -17,9 +17,26 @@ from ..errors import Rejected
 from .tree import Tree
 
 __all__ = [
-    "ENABLED", "GUEST", "GUEST_ROLE", "ROLES", "ROOT", "SETUP", "USERS", "AccessRefused", "KeyRanges",
-    "Permissions", "Role", "User", "all_roles", "all_users", "enabled", "find_role", "find_user",
-    "merged_role", "merged_user", "role_allows",
+    "ENABLED",
+    "GUEST",
+    "GUEST_ROLE",
+    "ROLES",
+    "ROOT",
+    "SETUP",
+    "USERS",
+    "KeyRanges",
+    "PermissionDenied",
+    "Permissions",
+    "Role",
+    "User",
+    "all_roles",
+    "all_users",
+    "enabled",
+    "find_role",
+    "find_user",
+    "merged_role",
+    "merged_user",
+    "role_allows",
 ]  # fmt: skip
 
 USERS: Final = "/2/users"
@@ -32,7 +49,7 @@ ROOT: Final = "root"  # a user, and the role that may do everything
 GUEST: Final = "guest"  # the role of who has no name
 
 
-class AccessRefused(Rejected):
+class PermissionDenied(Rejected):
     """What etcd answers to a change of users and roles that cannot be; ``status`` is HTTP's."""
 
     def __init__(self, status: int, text: str) -> None:
@@ -114,30 +131,31 @@ def _names(tree: Tree, directory: str) -> list[str]:
 
 
 def merged_user(old: User, asked: User, password: str) -> User:
-    """The user with other roles, or another password: its hash; "": the old one. Raises ``AccessRefused``."""
+    """The user with other roles, or another password: its hash; "": the old one. Raises
+    ``PermissionDenied``."""
     roles = _merged(
         old.roles, asked.grant or (), asked.revoke or (),
-        lambda role: AccessRefused(409, f"Granting duplicate role {role} for user {asked.user}"),
-        lambda role: AccessRefused(409, f"Revoking ungranted role {role} for user {asked.user}"),
+        lambda role: PermissionDenied(409, f"Granting duplicate role {role} for user {asked.user}"),
+        lambda role: PermissionDenied(409, f"Revoking ungranted role {role} for user {asked.user}"),
     )  # fmt: skip
     merged = User(old.user, password or old.password, roles)
     if (merged.password, merged.roles) == (old.password, old.roles):
-        raise AccessRefused(400, "User not updated. Use grant/revoke/password to update the user.")
+        raise PermissionDenied(400, "User not updated. Use grant/revoke/password to update the user.")
     return merged
 
 
 def merged_role(old: Role, asked: Role) -> Role:
-    """The role with other permissions; raises ``AccessRefused``."""
+    """The role with other permissions; raises ``PermissionDenied``."""
     grant, revoke = (asked.grant or Permissions()).kv, (asked.revoke or Permissions()).kv
 
-    def duplicate(kind: str) -> Callable[[str], AccessRefused]:
-        return lambda key: AccessRefused(409, f"Granting duplicate {kind} permission {key}")
+    def duplicate(kind: str) -> Callable[[str], PermissionDenied]:
+        return lambda key: PermissionDenied(409, f"Granting duplicate {kind} permission {key}")
 
     kv = old.permissions.kv
     read = _merged(kv.read, grant.read or (), revoke.read or (), duplicate("read"))
     write = _merged(kv.write, grant.write or (), revoke.write or (), duplicate("write"))
     if (read, write) == (kv.read or [], kv.write or []):
-        raise AccessRefused(400, "Role not updated. Use grant/revoke to update the role.")
+        raise PermissionDenied(400, "Role not updated. Use grant/revoke to update the role.")
     return Role(old.role, Permissions(KeyRanges(read, write)))
 
 
@@ -145,8 +163,8 @@ def _merged(
     old: Iterable[str] | None,
     grant: Iterable[str],
     revoke: Iterable[str],
-    duplicate: Callable[[str], AccessRefused],
-    absent: Callable[[str], AccessRefused] | None = None,
+    duplicate: Callable[[str], PermissionDenied],
+    absent: Callable[[str], PermissionDenied] | None = None,
 ) -> list[str]:
     found = dict.fromkeys(old or ())
     for one in grant:

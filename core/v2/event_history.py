@@ -15,7 +15,7 @@ import msgspec
 from ..errors import Corruption
 from .values import Event, Node
 
-__all__ = ["PAST_BUCKET", "PastRows"]
+__all__ = ["PAST_BUCKET", "EventRows"]
 
 PAST_BUCKET: Final = "v2_past"
 #: Characters of keys and values with which a row is full; a single event may have more.
@@ -24,7 +24,7 @@ ROW_SIZE: Final = 32 << 10
 _events: Final = msgspec.msgpack.Decoder(list[Event])
 
 
-class PastRows:
+class EventRows:
     """Which rows there are."""
 
     def __init__(self) -> None:

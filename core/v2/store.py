@@ -19,7 +19,7 @@ from .. import rpc_errors
 from ..errors import Corruption
 from ..row_key import row_key
 from .errors import Reason, V2Error
-from .event_history import PAST_BUCKET, PastRows
+from .event_history import PAST_BUCKET, EventRows
 from .tree import Tree
 from .values import Event, Expiry, Node, Write
 from .write import remove, rule_for
@@ -68,7 +68,7 @@ class V2Store:
         #: This member's own counts, by etcd's names.
         self.tally: defaultdict[str, int] = defaultdict(int)  # counts in a third of a Counter's time
         self._saved_index = 0  # of the rows that were taken last
-        self._past = PastRows()
+        self._past = EventRows()
 
     # ---- changes, by the state machine
 

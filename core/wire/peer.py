@@ -3,7 +3,7 @@
 A connection begins with eight magic bytes from the dialling side, which also tell it apart from an
 HTTP request on the same port. After them both directions are frames: length and CRC-32C of the payload,
 four bytes each, big-endian, then the payload in msgspec's msgpack. The first frame of the dialler is
-``Hello``; the other end answers ``Welcome`` or ``Refusal`` and only then accepts more. Everything that
+``Hello``; the other end answers ``HelloAck`` or ``HelloReject`` and only then accepts more. Everything that
 is too long, damaged or of another shape is a ``PeerProtocolError``: the connection is closed, and Raft
 repeats what was lost.
 
@@ -28,23 +28,23 @@ __all__ = [
     "FRAME_BYTES_MAX",
     "HELLO_BYTES_MAX",
     "MAGIC",
-    "Answer",
     "Batch",
     "Call",
+    "CallResponse",
     "Frame",
     "FrameDecoder",
     "Hello",
+    "HelloAck",
+    "HelloReject",
     "PeerProtocolError",
     "Ping",
     "Pong",
-    "Refusal",
     "Row",
+    "SnapshotAck",
     "SnapshotChunk",
     "SnapshotEnd",
-    "SnapshotHeld",
     "SnapshotOffer",
-    "SnapshotTaken",
-    "Welcome",
+    "SnapshotResult",
     "encode",
     "encode_batches",
     "rows_checksum",
@@ -82,13 +82,13 @@ class Hello(_Frame, frozen=True, array_like=True, tag="Hello"):
     snapshot: bool = False  # the connection carries one snapshot, and nothing else
 
 
-class Welcome(_Frame, frozen=True, array_like=True, tag="Welcome"):
+class HelloAck(_Frame, frozen=True, array_like=True, tag="Welcome"):
     """The hello was accepted by member ``sender``."""
 
     sender: int
 
 
-class Refusal(_Frame, frozen=True, array_like=True, tag="Refusal"):
+class HelloReject(_Frame, frozen=True, array_like=True, tag="Refusal"):
     """The hello was refused; ``reason`` is for a person. The connection is closed after it."""
 
     reason: str
@@ -109,7 +109,7 @@ class Call(_Frame, frozen=True, array_like=True, tag="Call"):
     payload: bytes
 
 
-class Answer(_Frame, frozen=True, array_like=True, tag="Answer"):
+class CallResponse(_Frame, frozen=True, array_like=True, tag="Answer"):
     """The answer to call ``number``: ``code`` is a gRPC status, 0 with ``payload``, else with ``text``."""
 
     number: int
@@ -143,7 +143,7 @@ class SnapshotOffer(_Frame, frozen=True, array_like=True, tag="SnapshotOffer"):
     request: SnapshotRequest
 
 
-class SnapshotHeld(_Frame, frozen=True, array_like=True, tag="SnapshotHeld"):
+class SnapshotAck(_Frame, frozen=True, array_like=True, tag="SnapshotHeld"):
     """The receiver holds the first ``chunks`` chunks of it: the answer to an offer, and to chunks."""
 
     snapshot_id: Natural
@@ -164,7 +164,7 @@ class SnapshotEnd(_Frame, frozen=True, array_like=True, tag="SnapshotEnd"):
     checksum: Natural
 
 
-class SnapshotTaken(_Frame, frozen=True, array_like=True, tag="SnapshotTaken"):
+class SnapshotResult(_Frame, frozen=True, array_like=True, tag="SnapshotTaken"):
     """The receiver has all of it; ``reason`` "" or why it cannot use it."""
 
     reason: str
@@ -172,18 +172,18 @@ class SnapshotTaken(_Frame, frozen=True, array_like=True, tag="SnapshotTaken"):
 
 Frame: TypeAlias = (
     Hello
-    | Welcome
-    | Refusal
+    | HelloAck
+    | HelloReject
     | Batch
     | Call
-    | Answer
+    | CallResponse
     | Ping
     | Pong
     | SnapshotOffer
-    | SnapshotHeld
+    | SnapshotAck
     | SnapshotChunk
     | SnapshotEnd
-    | SnapshotTaken
+    | SnapshotResult
 )
 
 

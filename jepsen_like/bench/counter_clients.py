@@ -14,21 +14,21 @@ from collections.abc import Iterator
 import trio
 
 import tercet
-from tercet.net.client.client import Database
+from tercet.net.client.client import Client
 
 from .counter import Counter
 
 __all__ = ["main"]
 
 
-async def _call(db: Database, left: Iterator[int]) -> None:
+async def _call(db: Client, left: Iterator[int]) -> None:
     for _ in left:
         await db.call(Counter.add, 1)
 
 
 async def _measure(endpoint: str, connections: int, callers: int, calls: int) -> None:
     async with trio.open_nursery() as clients:
-        ready: list[Database] = []
+        ready: list[Client] = []
         all_ready = trio.Event()
 
         async def connect() -> None:

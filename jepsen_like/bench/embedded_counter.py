@@ -14,7 +14,7 @@ import time
 import trio
 
 import tercet
-from tercet.net.client.client import Database
+from tercet.net.client.client import Client
 
 from .counter import Counter
 
@@ -24,7 +24,7 @@ __all__ = ["main"]
 STEADY_SECONDS = 1.0
 
 
-async def _until_it_leads(db: Database) -> None:
+async def _until_it_leads(db: Client) -> None:
     """Wait until this member has led for a while; for ever, if it never does."""
     since = time.monotonic()
     while time.monotonic() - since < STEADY_SECONDS:
@@ -34,7 +34,7 @@ async def _until_it_leads(db: Database) -> None:
             since = time.monotonic()
 
 
-async def _drive(db: Database, in_flight: int, seconds: float) -> None:
+async def _drive(db: Client, in_flight: int, seconds: float) -> None:
     """Keep so many calls under way for so long."""
     answered, before = 0, await db.call(Counter.read)
 

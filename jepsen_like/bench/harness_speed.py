@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tercet.sim.model.random.search import explore
 
-from ..campaign.plan import Plan, carry_out
+from ..campaign.plan import Plan, run_plan
 from ..checkers.dispatch import check_history
 from ..history.readers import read_history
 from ..history.synthetic import etcd_history
@@ -74,7 +74,7 @@ def _simulated() -> Iterator[Speed]:
     virtual = cpu = operations = 0.0
     for seed in _SEEDS:
         plan = Plan(seed=seed, clients=5, pause_ms=_PAUSE_MS, profile="mix", faults="none")
-        outcome, _ = carry_out(plan)
+        outcome, _ = run_plan(plan)
         virtual += outcome.virtual_seconds
         cpu += outcome.cpu_seconds
         operations += outcome.operations
@@ -86,7 +86,7 @@ def _campaign() -> Iterator[Speed]:
     """As ``tercet campaign run`` draws them, all faults, checking counted."""
     began = time.process_time()
     for seed in _SEEDS:
-        carry_out(Plan(seed=seed, nodes=3))
+        run_plan(Plan(seed=seed, nodes=3))
     spent = time.process_time() - began
     yield _at_least("campaign of 15 virtual s, 3 nodes", len(_SEEDS) / spent, "schedules/s", 5)
 

@@ -18,7 +18,7 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.values import Put
 from tercet.net.real.world import real_world
 
@@ -46,7 +46,7 @@ _LEASE_ID = 4711
 _PATIENCE_SECONDS = 1_800.0
 
 
-def scale_client(endpoint: str) -> Client:
+def scale_client(endpoint: str) -> RpcClient:
     """A client that waits for long."""
     world = real_world("scale", log_level="fatal", environment={})
     return open_client(world, [endpoint], request_timeout=60.0)
@@ -55,7 +55,7 @@ def scale_client(endpoint: str) -> Client:
 async def fill(endpoint: str, prefix: bytes, keys: int, lease: int = 0) -> None:
     """Put so many keys, a hundred in a transaction, from a few clients at once."""
 
-    async def part(client: Client, first: int) -> None:
+    async def part(client: RpcClient, first: int) -> None:
         for start in range(first * _IN_ONE, keys, _FILLERS * _IN_ONE):
             numbers = range(start, min(start + _IN_ONE, keys))
             await client.txn(success=[Put(prefix + b"%09d" % number, _VALUE, lease) for number in numbers])
@@ -65,7 +65,7 @@ async def fill(endpoint: str, prefix: bytes, keys: int, lease: int = 0) -> None:
             nursery.start_soon(part, client, first)
 
 
-async def longest_put(client: Client, seconds: float) -> float:
+async def longest_put(client: RpcClient, seconds: float) -> float:
     """The longest put of a client that puts one after the other for so long, in seconds."""
     longest, end = 0.0, trio.current_time() + seconds
     while trio.current_time() < end:

@@ -113,7 +113,7 @@ def _call_through_one(target: Target, load: Load, calls: int) -> _Sample:
 
 
 def _call(target: Target, load: Load, calls: int) -> _Sample:
-    """As an application does: tasks that use ``tercet.connect`` and ``Database.call``."""
+    """As an application does: tasks that use ``tercet.connect`` and ``Client.call``."""
     endpoint = f"127.0.0.1:{target.leader_port}"
     words = [sys.executable, "-m", "tercet.jepsen_like.bench.counter_clients", endpoint]
     words += map(str, (load.connections, load.streams, calls))

@@ -17,7 +17,7 @@ from typing import TypeAlias
 import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.channel import Call
 from tercet.net.real.world import real_world
 
@@ -90,7 +90,7 @@ class _Crowd:
             self.cpu_seconds = target.cpu_seconds() - cpu
             nursery.cancel_scope.cancel()
 
-    async def _create(self, client: Client, nursery: trio.Nursery) -> None:
+    async def _create(self, client: RpcClient, nursery: trio.Nursery) -> None:
         create = rpc.WatchCreateRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0")
         request = rpc.WatchRequest(create_request=create).SerializeToString()
         self._expect(self._watchers)

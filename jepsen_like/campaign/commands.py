@@ -27,9 +27,9 @@ from ..workloads.features.registry import GUESTS, guests_named
 from ..workloads.kv import PROFILES
 from ..workloads.user import load_workload
 from .dedupe import causes_of
-from .guided import Steering
+from .guided import GuidedSearch
 from .line_coverage import LineTracer, write_unvisited
-from .plan import Outcome, Plan, carry_out, mutation_named, written_out
+from .plan import Plan, RunResult, mutation_named, run_plan, written_out
 from .pool import NoWorkers
 from .progress import Bar, cause_lines, echo_json, reach_lines, show_failure, summary_lines, tell_valid
 from .runner import Summary, can_shrink, run_campaign, shrink_run
@@ -133,7 +133,7 @@ class _Order(msgspec.Struct, frozen=True):
         """The same, pulled to where few runs have been, unless the user says what is to happen."""
         if not self.steer or self.faults != "all" or self.against or self.endpoints:
             return self.plans(seeds)
-        return Steering(self.plans(seeds), ("profile",) if self.workload else ())
+        return GuidedSearch(self.plans(seeds), ("profile",) if self.workload else ())
 
     def new_folder(self, seeds: range) -> Path:
         """Where what fails is kept, unless the user says: a folder that no campaign has had yet."""
@@ -141,7 +141,7 @@ class _Order(msgspec.Struct, frozen=True):
         name = self.mutation or program or ("observed" if self.endpoints else "simulated")
         return unused(Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}"))
 
-    def is_over(self, outcome: Outcome, spent: float) -> bool:
+    def is_over(self, outcome: RunResult, spent: float) -> bool:
         """This outcome is the last one wanted."""
         late = self.minutes is not None and spent > self.minutes * 60
         return late or (self.first and outcome.verdict == "invalid")
@@ -207,7 +207,7 @@ def run(**options: Any) -> None:
     seeds = order.chosen()
     folder = order.folder or order.new_folder(seeds)
     click.echo(f"seeds {seeds.start}..{seeds.stop - 1}; runs that fail are kept in {folder}", err=True)
-    bar, summary, failures, interrupted = Bar(len(seeds)), Summary(), list[Outcome](), False
+    bar, summary, failures, interrupted = Bar(len(seeds)), Summary(), list[RunResult](), False
     try:
         _carry_out(order, seeds, folder, summary, bar, failures)
     except* KeyboardInterrupt:
@@ -228,7 +228,7 @@ def run(**options: Any) -> None:
     sys.exit(_INTERRUPTED if interrupted else EXIT_CODES[summary.verdict])
 
 
-def _tell(order: _Order, folder: Path, summary: Summary, failures: list[Outcome], spent: float) -> None:
+def _tell(order: _Order, folder: Path, summary: Summary, failures: list[RunResult], spent: float) -> None:
     """What it came to, in words; before anything is shrunk, which may take minutes."""
     for line in (*summary_lines(summary), *cause_lines(failures, folder), *reach_lines(summary, folder)):
         click.echo(line)
@@ -238,7 +238,7 @@ def _tell(order: _Order, folder: Path, summary: Summary, failures: list[Outcome]
     click.echo(f"{spent:.1f} s, {summary.runs / max(spent, 1e-9):.2f} runs a second")
 
 
-def _shrink_causes(order: _Order, folder: Path, failures: list[Outcome]) -> None:
+def _shrink_causes(order: _Order, folder: Path, failures: list[RunResult]) -> None:
     for cause in causes_of(filter(can_shrink, failures))[: order.shrink_first]:
         outcome = cause.example
         target = folder / f"seed-{outcome.seed}" / "shrunk"
@@ -249,7 +249,7 @@ def _shrink_causes(order: _Order, folder: Path, failures: list[Outcome]) -> None
 
 
 def _carry_out(
-    order: _Order, seeds: range, folder: Path, summary: Summary, bar: Bar, failures: list[Outcome]
+    order: _Order, seeds: range, folder: Path, summary: Summary, bar: Bar, failures: list[RunResult]
 ) -> None:
     """Run the seeds, count and show their outcomes; those that are not valid go to ``failures``."""
     if order.endpoints:
@@ -337,7 +337,7 @@ def replay(run_folder: Path, trace: Path | None, trusted: tuple[str, ...], as_js
         except (NeverStarted, ValueError) as error:
             raise click.UsageError(str(error)) from error
     parts: list[bytes] = []
-    outcome, record = carry_out(plan, parts.append if trace is not None else None)
+    outcome, record = run_plan(plan, parts.append if trace is not None else None)
     if trace is not None:
         trace.write_bytes(b"".join(parts))
     if as_json:
@@ -378,9 +378,9 @@ def _folder_of(run: Path) -> Path:
     return run if run.is_dir() else run.parent
 
 
-def _agreement(run_folder: Path, outcome: Outcome) -> str:
+def _agreement(run_folder: Path, outcome: RunResult) -> str:
     try:
-        before = msgspec.json.decode((run_folder / "outcome.json").read_bytes(), type=Outcome)
+        before = msgspec.json.decode((run_folder / "outcome.json").read_bytes(), type=RunResult)
     except (OSError, msgspec.MsgspecError):
         return "nothing to compare with"
     if before.digest == outcome.digest:
@@ -426,11 +426,11 @@ def shrink(run_folder: Path, runs: int, folder: Path | None, trusted: tuple[str,
     sys.exit(EXIT_CODES[outcome.verdict])
 
 
-def _shrink_into(target: Path, plan: Plan, runs: int, as_json: bool) -> Outcome:
+def _shrink_into(target: Path, plan: Plan, runs: int, as_json: bool) -> RunResult:
     """Shrink a failing plan, keep and print the short run; ``ValueError`` when it does not fail."""
     shrunk, _ = shrink_run(plan, runs=runs, progress=_tell_smaller)
     parts: list[bytes] = []
-    outcome, record = carry_out(shrunk.plan, parts.append)
+    outcome, record = run_plan(shrunk.plan, parts.append)
     save_run(target, outcome, record, b"".join(parts))
     if as_json:
         echo_json(outcome)
@@ -444,7 +444,7 @@ def _shrink_into(target: Path, plan: Plan, runs: int, as_json: bool) -> Outcome:
     return outcome
 
 
-def _shrink_processes(target: Path, found: Outcome, as_json: bool) -> Status:
+def _shrink_processes(target: Path, found: RunResult, as_json: bool) -> Status:
     """Shrink a run of real processes for some minutes; keep and print the short run. Its verdict."""
     click.echo(
         f"looking for fewer of the {len(found.plan.schedule or ())} faults that fail, too, for at most "

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from .pool import NoWorkers
-from .worker import Done, Job, broken, sources_digest
+from .worker import Job, JobResult, broken, sources_digest
 
 if TYPE_CHECKING:
     import distributed
@@ -31,7 +31,7 @@ _NO_WORKER_SECONDS: Final = 300.0  # then a campaign ends
 
 
 def _task() -> Callable[[bytes, int], tuple[str, bytes | str]]:
-    """What a worker is sent: who does the job, and a ``Done``, or why not.
+    """What a worker is sent: who does the job, and a ``JobResult``, or why not.
 
     A local function, since only these travel as code. A name that a worker cannot import, because it has no
     Tercet or another one, would end the worker.
@@ -99,15 +99,15 @@ class DaskPool:
             raise NoWorkers(f"{self._address} has no workers: start some with: dask worker {self._address}")
         return sum(usable.values())
 
-    def submit(self, job: Job) -> Future[Done]:
+    def submit(self, job: Job) -> Future[JobResult]:
         """Have some worker do a job."""
-        answer = Future[Done]()
+        answer = Future[JobResult]()
         own = Path(job.plan.profile)
         text = own.read_text(encoding="utf-8") if own.suffix == ".py" else None
         self._send(msgspec.structs.replace(job, sources=sources_digest(), workload=text), answer)
         return answer
 
-    def _send(self, job: Job, answer: Future[Done]) -> None:
+    def _send(self, job: Job, answer: Future[JobResult]) -> None:
         usable = None
         if self._refused:
             usable = [worker for worker in self._client.nthreads() if worker not in self._refused]
@@ -123,7 +123,7 @@ class DaskPool:
         task.add_done_callback(partial(self._arrived, job, answer))
 
     def _arrived(
-        self, job: Job, answer: Future[Done], task: distributed.Future[tuple[str, bytes | str]]
+        self, job: Job, answer: Future[JobResult], task: distributed.Future[tuple[str, bytes | str]]
     ) -> None:
         """In a thread of the client's: hand on what came of a job, or give it to another worker."""
         from distributed import KilledWorker
@@ -131,14 +131,18 @@ class DaskPool:
         self._under_way.discard(task)
         try:
             worker, found = task.result()
-            done = Done(refused=found) if isinstance(found, str) else msgspec.json.decode(found, type=Done)
+            done = (
+                JobResult(refused=found)
+                if isinstance(found, str)
+                else msgspec.json.decode(found, type=JobResult)
+            )
             if done.refused:
                 self._refuse(worker, done.refused)
                 self._send(job, answer)
             else:
                 answer.set_result(done)
         except KilledWorker as error:
-            answer.set_result(Done(broken(job.plan, str(error))))
+            answer.set_result(JobResult(broken(job.plan, str(error))))
         except BaseException as error:
             answer.set_exception(error)
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from .plan import Outcome
+from .plan import RunResult
 
 __all__ = ["Cause", "causes_of", "shape_of"]
 
@@ -28,7 +28,7 @@ class Cause(msgspec.Struct, frozen=True):
 
     checker: str
     shape: str  # their reason, with … for what differs
-    example: Outcome  # the one that is read most easily: few faults, then few operations
+    example: RunResult  # the one that is read most easily: few faults, then few operations
     seeds: tuple[int, ...]
 
 
@@ -41,9 +41,9 @@ def shape_of(reason: str) -> str:
     return shape
 
 
-def causes_of(outcomes: Iterable[Outcome]) -> list[Cause]:
+def causes_of(outcomes: Iterable[RunResult]) -> list[Cause]:
     """What made runs fail, the most frequent first; valid ones are passed over."""
-    found: dict[tuple[str, str], list[Outcome]] = {}
+    found: dict[tuple[str, str], list[RunResult]] = {}
     for outcome in outcomes:
         if outcome.verdict != "valid":
             found.setdefault((outcome.checker, shape_of(outcome.reason)), []).append(outcome)
@@ -54,6 +54,6 @@ def causes_of(outcomes: Iterable[Outcome]) -> list[Cause]:
     return sorted(causes, key=lambda cause: -len(cause.seeds))
 
 
-def _effort(outcome: Outcome) -> tuple[int, int]:
+def _effort(outcome: RunResult) -> tuple[int, int]:
     """What it takes to read a run."""
     return len(outcome.plan.schedule or ()), outcome.operations

@@ -24,9 +24,9 @@ from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import AT_POINT, LEADER, Fault, Schedule, draw_schedule
 
 from ..workloads.features.registry import faults_for, sizes_for
-from .plan import Outcome, Plan, written_out
+from .plan import Plan, RunResult, written_out
 
-__all__ = ["GENERATION", "Steering"]
+__all__ = ["GENERATION", "GuidedSearch"]
 
 #: Runs that learn from the same earlier ones.
 GENERATION: Final = 16
@@ -37,7 +37,7 @@ _SHIFT_MS: Final = 700
 _AT_START: Final = ("start.", "wal.recover.")
 
 
-class Steering:
+class GuidedSearch:
     """The plans of a campaign, some of them changed by what the earlier ones came to.
 
     ``chosen`` names fields that the user has decided, and that stay as they are.
@@ -47,12 +47,12 @@ class Steering:
         self._plans = iter(plans)
         self._chosen = frozenset(chosen)
         self._number = 0  # of the next plan
-        self._outcomes: dict[int, Outcome] = {}  # not learnt from yet
+        self._outcomes: dict[int, RunResult] = {}  # not learnt from yet
         self._learnt = 0  # generations
         self._runs: dict[str, int] = {}  # that came by a landmark, or fell at a point
         self._examples: dict[str, deque[Plan]] = {}
 
-    def done(self, number: int, outcome: Outcome) -> None:
+    def done(self, number: int, outcome: RunResult) -> None:
         """The plan of that number, counted from 0, was carried out."""
         self._outcomes[number] = outcome
 
@@ -76,7 +76,7 @@ class Steering:
         rng = stream(plan.seed, "steering")
         return self._steered(plan, rng) if self._runs and rng.random() < _SHARE else plan
 
-    def _learn(self, outcome: Outcome) -> None:
+    def _learn(self, outcome: RunResult) -> None:
         for name in (*outcome.points, *outcome.faults_fired):
             self._runs[name] = self._runs.get(name, 0) + 1
             self._examples.setdefault(name, deque(maxlen=_EXAMPLES)).append(outcome.plan)

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from .plan import Outcome
+from .plan import RunResult
 
 __all__ = ["KNOWN", "KnownFault", "known_fault"]
 
@@ -49,7 +49,7 @@ KNOWN: Final = (
 )  # fmt: skip
 
 
-def known_fault(outcome: Outcome) -> str:
+def known_fault(outcome: RunResult) -> str:
     """A sentence when the server's version is known for what was found; "" when it may be news."""
     version = tuple(int(number) for number in re.findall(r"\d+", outcome.version)[:3])
     for one in KNOWN:

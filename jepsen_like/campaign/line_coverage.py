@@ -18,7 +18,7 @@ import tercet
 if TYPE_CHECKING:
     import coverage
 
-__all__ = ["OUTSIDE", "LineTracer", "Unvisited", "as_text", "find_unvisited", "write_unvisited"]
+__all__ = ["OUTSIDE", "LineTracer", "Uncovered", "as_text", "find_unvisited", "write_unvisited"]
 
 OUTSIDE: Final = (
     "core/etcd/", "core/wire/proto/", "net/cli/ctl/", "net/cli/server/", "net/cli/cluster/", "net/process.py",
@@ -74,14 +74,14 @@ class LineTracer:
         return found
 
 
-class Told(Protocol):
+class HasCoverage(Protocol):
     """The outcome of a run."""
 
     @property
     def lines(self) -> dict[str, list[int]]: ...
 
 
-class Unvisited(NamedTuple):
+class Uncovered(NamedTuple):
     """What no run has executed of one file; lines of functions that were never entered are not repeated."""
 
     path: str
@@ -90,7 +90,7 @@ class Unvisited(NamedTuple):
     total: int  # lines inside the file's functions
 
 
-def find_unvisited(seen: Mapping[str, Iterable[int]]) -> list[Unvisited]:
+def find_unvisited(seen: Mapping[str, Iterable[int]]) -> list[Uncovered]:
     """Compare with the sources; the files with most functions never entered come first."""
     root, found = _root(), []
     for path in sorted([*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")]):
@@ -98,7 +98,7 @@ def find_unvisited(seen: Mapping[str, Iterable[int]]) -> list[Unvisited]:
         if name.startswith(OUTSIDE):
             continue
         known = set(seen.get(name, ()))
-        row = Unvisited(name, [], [], 0)
+        row = Uncovered(name, [], [], 0)
         total = 0
         for function, first, lines in _functions(compile(path.read_bytes(), name, "exec"), ""):
             total += len(lines)
@@ -139,7 +139,7 @@ def _is_blank(code: CodeType, lines: set[int]) -> bool:
     )  # fmt: skip
 
 
-def write_unvisited(outcomes: Iterable[Told], path: Path) -> list[str]:
+def write_unvisited(outcomes: Iterable[HasCoverage], path: Path) -> list[str]:
     """Write all that no run has executed to a file; the short form to be printed."""
     seen: dict[str, set[int]] = {}
     for outcome in outcomes:
@@ -156,7 +156,7 @@ def _ranges(lines: Iterable[int]) -> str:
     return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
-def as_text(rows: Iterable[Unvisited]) -> str:
+def as_text(rows: Iterable[Uncovered]) -> str:
     """All of it: by file the functions never entered, then single lines."""
     parts = []
     for row in rows:
@@ -169,7 +169,7 @@ def as_text(rows: Iterable[Unvisited]) -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _as_table(rows: list[Unvisited], where: Path) -> list[str]:
+def _as_table(rows: list[Uncovered], where: Path) -> list[str]:
     """The short form; ``where`` has the long one."""
     functions, lines = sum(len(row.functions) for row in rows), sum(len(row.lines) for row in rows)
     return [

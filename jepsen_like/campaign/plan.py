@@ -1,6 +1,6 @@
 """One run of a campaign: a plan, carried out in a simulated world, and judged.
 
-A ``Plan`` is all that a run depends on; ``carry_out`` is a function of it. The verdict joins everything that
+A ``Plan`` is all that a run depends on; ``run_plan`` is a function of it. The verdict joins everything that
 may be wrong: the history (etcd's revisions, watches), Raft's invariants at every step, members that ended
 with an exception, a cluster that does not serve after healing, members that do not hold the same data.
 """
@@ -19,7 +19,7 @@ from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule, draw_schedule, kinds_named
 from tercet.sim.faults.client_faults import draw_client_faults, hits_members
-from tercet.sim.faults.knobs import draw_sizes
+from tercet.sim.faults.knobs import draw_knobs
 from tercet.sim.run import Result, run_simulation
 
 from ..checkers.dispatch import check_history
@@ -30,11 +30,18 @@ from ..history.format import History
 from ..mutations import resolve_mutation
 from ..workloads.features.registry import GUESTS, draw_guests, faults_for, sizes_for
 from ..workloads.kv import PROFILES, Workload, is_limited
-from ..workloads.user import OwnWorkload, own_faults
+from ..workloads.user import UserWorkload, own_faults
 from .scenarios import draw_in_turn, draw_motifs, draw_suited, motifs_named
 
 __all__ = [
-    "Outcome", "Plan", "Record", "carry_out", "conclude", "mutation_named", "workload_for", "written_out",
+    "Plan",
+    "Record",
+    "RunResult",
+    "conclude",
+    "mutation_named",
+    "run_plan",
+    "workload_for",
+    "written_out",
 ]  # fmt: skip
 
 _CHECK_SECONDS = 30.0
@@ -80,7 +87,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.against or self.endpoints)
 
 
-class Outcome(msgspec.Struct, kw_only=True):
+class RunResult(msgspec.Struct, kw_only=True):
     """What came of a plan; one line of ``tercet campaign run --json``."""
 
     seed: int
@@ -118,7 +125,7 @@ def mutation_named(name: str) -> Callable[[], AbstractContextManager[object]]:
     return resolve_mutation(name).apply
 
 
-def carry_out(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[Outcome, Record]:
+def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[RunResult, Record]:
     """Run and judge one plan. The same plan gives the same digest, verdict and history, anywhere.
 
     ``trace`` gets the bytes of a trace of all members as they come, at the end what is wrong with the run; it
@@ -147,7 +154,7 @@ def carry_out(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple
     return outcome, record
 
 
-def conclude(plan: Plan, workload: Workload | OwnWorkload, result: Result) -> tuple[Outcome, Record]:
+def conclude(plan: Plan, workload: Workload | UserWorkload, result: Result) -> tuple[RunResult, Record]:
     """Judge what came of a run, in whichever world it was."""
     workload.recorder.compacting(result.compactions)
     if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.schedule or ()):
@@ -161,7 +168,7 @@ def conclude(plan: Plan, workload: Workload | OwnWorkload, result: Result) -> tu
     verdict = check_history(history, limits=Limits(seconds=_CHECK_SECONDS, clock=time.process_time))
     spent = time.process_time() - started
     status, checker, reason = _judge(verdict, result)
-    outcome = Outcome(
+    outcome = RunResult(
         seed=plan.seed,
         digest=result.digest,
         verdict=status,
@@ -180,10 +187,10 @@ def conclude(plan: Plan, workload: Workload | OwnWorkload, result: Result) -> tu
     return outcome, Record(history, verdict, result)
 
 
-def workload_for(plan: Plan) -> Workload | OwnWorkload:
+def workload_for(plan: Plan) -> Workload | UserWorkload:
     """The clients of a plan that is written out."""
     if plan.profile.endswith(".py"):
-        return OwnWorkload(plan.seed, plan.profile, plan.pause_ms)
+        return UserWorkload(plan.seed, plan.profile, plan.pause_ms)
     profile = msgspec.structs.replace(PROFILES[plan.profile], pause_ms=plan.pause_ms)
     dated = profile.v2 or any(GUESTS[name].dated for name in plan.guests or ())
     fast_clocks = _fast_clocks(plan.schedule or (), dated=dated)
@@ -234,7 +241,7 @@ def written_out(plan: Plan) -> Plan:
         clients=plan.clients or clients,
         pause_ms=plan.pause_ms or pause_ms,
         schedule=schedule,
-        sizes=sizes_for(guests, draw_sizes(plan.seed), plan.seed) if plan.sizes is None else plan.sizes,
+        sizes=sizes_for(guests, draw_knobs(plan.seed), plan.seed) if plan.sizes is None else plan.sizes,
     )
 
 

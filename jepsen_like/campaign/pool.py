@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from .worker import Done, Job, broken
+from .worker import Job, JobResult, broken
 
 __all__ = ["NoWorkers", "Pool", "Process", "serve"]
 
@@ -34,16 +34,18 @@ class Process:
         self._running: subprocess.Popen[bytes] | None = None
         self._closed = False
 
-    def do(self, job: Job) -> Done:
+    def do(self, job: Job) -> JobResult:
         """Have a job done, by a new process when one dies of it or had nothing to do for too long."""
         question, status = msgspec.json.encode(job) + b"\n", 0
         for _ in range(_LIVES):
             if self._closed:
                 raise RuntimeError("the process is closed")
             if answer := self._ask(question):
-                return msgspec.json.decode(answer, type=Done)
+                return msgspec.json.decode(answer, type=JobResult)
             status = self._leave()
-        return Done(broken(job.plan, f"{_LIVES} processes died of this run, the last with status {status}"))
+        return JobResult(
+            broken(job.plan, f"{_LIVES} processes died of this run, the last with status {status}")
+        )
 
     def _ask(self, question: bytes) -> bytes:
         """Its answer, a whole line; nothing when it has gone."""
@@ -85,7 +87,7 @@ class Process:
 
 
 def serve(question: bytes, hash_seed: int) -> bytes:
-    """Do a ``Job`` for another machine, in a process of the calling thread's; gives a ``Done``."""
+    """Do a ``Job`` for another machine, in a process of the calling thread's; gives a ``JobResult``."""
     processes: dict[int, Process] = _here.__dict__.setdefault("processes", {})
     process = processes.setdefault(hash_seed, Process(hash_seed))
     return msgspec.json.encode(process.do(msgspec.json.decode(question, type=Job)))
@@ -114,11 +116,11 @@ class Pool:
         for process in self._processes:
             process.close()
 
-    def submit(self, job: Job) -> Future[Done]:
+    def submit(self, job: Job) -> Future[JobResult]:
         """Have a process do a job."""
         return self._threads.submit(self._do, job)
 
-    def _do(self, job: Job) -> Done:
+    def _do(self, job: Job) -> JobResult:
         process: Process | None = getattr(self._local, "process", None)
         if process is None:
             process = self._local.process = Process(self._hash_seed)

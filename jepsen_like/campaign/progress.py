@@ -17,8 +17,8 @@ from tercet.sim.checkers.coverage_marks import LANDMARKS
 from .dedupe import causes_of
 from .explanations import meaning_of
 from .known_issues import known_fault
-from .plan import Outcome
-from .runner import Onlooker, Summary, can_shrink
+from .plan import RunResult
+from .runner import CampaignListener, Summary, can_shrink
 from .trust import trust_options
 
 __all__ = ["Bar", "cause_lines", "echo_json", "reach_lines", "show_failure", "summary_lines", "tell_valid"]
@@ -33,7 +33,7 @@ def echo_json(value: object) -> None:
     click.echo(msgspec.json.encode(value).decode())
 
 
-class Bar(Onlooker):
+class Bar(CampaignListener):
     """How far a campaign of ``total`` runs has come; on a terminal only."""
 
     def __init__(self, total: int) -> None:
@@ -84,7 +84,7 @@ class Bar(Onlooker):
             click.echo(f"\r{short:<{_WIDTH}}\r", nl=False, err=True)
 
 
-def tell_valid(outcome: Outcome) -> str:
+def tell_valid(outcome: RunResult) -> str:
     """One line for a run of real processes: they take their time, and somebody waits."""
     faults = ", ".join(f"{kind} {count}" for kind, count in outcome.faults_fired.items())
     return (
@@ -93,7 +93,7 @@ def tell_valid(outcome: Outcome) -> str:
     )
 
 
-def show_failure(outcome: Outcome, folder: Path) -> None:
+def show_failure(outcome: RunResult, folder: Path) -> None:
     """Print what is wrong with a run, and the commands that go on with it."""
     click.echo(f"seed {outcome.seed}: {click.style(outcome.verdict, fg='red')} ({outcome.checker})")
     reason = outcome.reason.strip().splitlines()[-1] if outcome.reason else ""
@@ -123,7 +123,7 @@ def summary_lines(summary: Summary) -> list[str]:
     ]
 
 
-def cause_lines(outcomes: Iterable[Outcome], folder: Path) -> list[str]:
+def cause_lines(outcomes: Iterable[RunResult], folder: Path) -> list[str]:
     """What made runs fail: for each cause what it means, and the run in which it is read most easily."""
     lines = []
     for cause in causes_of(outcomes):

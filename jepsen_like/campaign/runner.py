@@ -16,20 +16,20 @@ from typing import Final, TypeAlias
 import msgspec
 
 from .dask_pool import DaskPool
-from .guided import Steering
-from .plan import Outcome, Plan, carry_out
+from .guided import GuidedSearch
+from .plan import Plan, RunResult, run_plan
 from .pool import NoWorkers, Pool
 from .shrink import Shrunk, shrink_plan
 from .store import write_files
-from .worker import Done, Job
+from .worker import Job, JobResult
 
-__all__ = ["Onlooker", "Summary", "can_shrink", "confirm", "run_campaign", "shrink_run"]
+__all__ = ["CampaignListener", "Summary", "can_shrink", "confirm", "run_campaign", "shrink_run"]
 
 _OTHER_HASH_SEED: Final = 20_011
 _GLANCE_SECONDS: Final = 1.0  # the onlooker is told at least so often
 
 
-class Onlooker:
+class CampaignListener:
     """Is told what a campaign does; this one does not care."""
 
     def see(self, running: Sequence[int], places: int) -> None:
@@ -58,7 +58,7 @@ class Summary(msgspec.Struct, kw_only=True):
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     failing: list[int] = msgspec.field(default_factory=list)
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: RunResult) -> None:
         """Count one seed."""
         self.runs += 1
         setattr(self, outcome.verdict, getattr(self, outcome.verdict) + 1)
@@ -94,12 +94,12 @@ def run_campaign(
     folder: Path | None = None,
     twice: bool = False,
     lines: bool = False,
-    onlooker: Onlooker | None = None,
-) -> Generator[Outcome, None, None]:
+    onlooker: CampaignListener | None = None,
+) -> Generator[RunResult, None, None]:
     """Carry out plans in ``jobs`` processes; outcomes in the order of completion.
 
     Args:
-        plans: a ``Steering`` is told what came of them.
+        plans: a ``GuidedSearch`` is told what came of them.
         on: address of a Dask scheduler, whose workers do it instead of processes of this machine; "": none.
         folder: where failing runs are kept, and one line for every outcome; None: nowhere.
         twice: run each plan under a second hash seed and compare.
@@ -109,7 +109,7 @@ def run_campaign(
     Raises:
         NoWorkers: there are none at ``on``, or none that can be used; what was done before is kept.
     """
-    onlooker, stack = onlooker or Onlooker(), ExitStack()
+    onlooker, stack = onlooker or CampaignListener(), ExitStack()
 
     def hire(hash_seed: int) -> _Pool:
         if on:
@@ -134,19 +134,19 @@ def run_campaign(
 
 
 _Pool: TypeAlias = Pool | DaskPool
-_Pending = dict["Future[Done]", tuple[int, int, int]]
+_Pending = dict["Future[JobResult]", tuple[int, int, int]]
 
 
 def _run_all(
-    plans: Iterable[Plan], pool: _Pool, other: _Pool | None, lines: bool, onlooker: Onlooker
-) -> Iterator[tuple[Outcome, Outcome | None]]:
+    plans: Iterable[Plan], pool: _Pool, other: _Pool | None, lines: bool, onlooker: CampaignListener
+) -> Iterator[tuple[RunResult, RunResult | None]]:
     """Keep the pools busy without queueing a million plans."""
     source = iter(plans)
     pending: _Pending = {}
-    halves: dict[int, list[Outcome | None]] = {}
+    halves: dict[int, list[RunResult | None]] = {}
     number = 0
     exhausted = False
-    steering = plans if isinstance(plans, Steering) else None
+    steering = plans if isinstance(plans, GuidedSearch) else None
     while True:
         places = pool.places
         while not exhausted and len(pending) < 3 * max(1, places) and not (steering and steering.waits):
@@ -174,14 +174,14 @@ def _run_all(
                 yield first, second
 
 
-def _outcome(future: Future[Done]) -> Outcome:
+def _outcome(future: Future[JobResult]) -> RunResult:
     done = future.result()
     if done.outcome is None:
         raise NoWorkers(f"a process of this machine {done.refused}")
     return done.outcome
 
 
-def _compared(first: Outcome, second: Outcome) -> Outcome:
+def _compared(first: RunResult, second: RunResult) -> RunResult:
     if first.digest == second.digest and first.verdict == second.verdict:
         return first
     return msgspec.structs.replace(
@@ -192,7 +192,7 @@ def _compared(first: Outcome, second: Outcome) -> Outcome:
     )
 
 
-def confirm(outcome: Outcome, pool: _Pool, folder: Path | None) -> Outcome:
+def confirm(outcome: RunResult, pool: _Pool, folder: Path | None) -> RunResult:
     """Run a failing plan again, keeping it; what is not the same again is a failure of determinism."""
     target = None if folder is None else folder / f"seed-{outcome.seed}"
     future = pool.submit(Job(outcome.plan, keep=str(target or "")))
@@ -202,7 +202,7 @@ def confirm(outcome: Outcome, pool: _Pool, folder: Path | None) -> Outcome:
     return _compared(outcome, again)
 
 
-def can_shrink(outcome: Outcome) -> bool:
+def can_shrink(outcome: RunResult) -> bool:
     """Whether fewer faults can show the same: it fails, by what happened to members of ours."""
     if outcome.verdict != "invalid" or outcome.plan.endpoints:
         return False
@@ -211,20 +211,20 @@ def can_shrink(outcome: Outcome) -> bool:
 
 def shrink_run(
     plan: Plan, *, runs: int = 200, progress: Callable[[Plan], None] | None = None
-) -> tuple[Shrunk[Plan], Outcome]:
+) -> tuple[Shrunk[Plan], RunResult]:
     """Shrink a failing plan to a short schedule that fails the same check; with its last outcome.
 
     Raises:
         ValueError: the plan does not fail.
     """
-    outcome, _ = carry_out(plan)
+    outcome, _ = run_plan(plan)
     if outcome.verdict == "valid":
         raise ValueError(f"seed {plan.seed} does not fail: there is nothing to shrink")
 
     def fails(candidate: Plan) -> bool:
-        found, _ = carry_out(candidate)
+        found, _ = run_plan(candidate)
         return found.verdict == outcome.verdict and found.checker == outcome.checker
 
     shrunk = shrink_plan(outcome.plan, fails, runs=runs, progress=progress)
-    final, _ = carry_out(shrunk.plan)
+    final, _ = run_plan(shrunk.plan)
     return shrunk, final

@@ -18,17 +18,17 @@ from tercet.sim.faults.catalog import KINDS, Fault, Schedule
 
 from .plan import Plan
 
-__all__ = ["Planned", "Shrunk", "shrink_plan", "shrink_schedule"]
+__all__ = ["HasSchedule", "Shrunk", "shrink_plan", "shrink_schedule"]
 
 
-class Planned(Protocol):
+class HasSchedule(Protocol):
     """A frozen struct, one of whose fields is the schedule."""
 
     @property
     def schedule(self) -> Schedule | None: ...
 
 
-P = TypeVar("P", bound=Planned)
+P = TypeVar("P", bound=HasSchedule)
 V = TypeVar("V")
 Fails: TypeAlias = Callable[[P], bool]
 Moves: TypeAlias = Callable[[P], Iterator[P]]
@@ -110,7 +110,7 @@ def _round(plan: P, ask: _Asker[P], moves: tuple[Moves[P], ...], progress: Calla
     return plan
 
 
-def _faults(plan: Planned) -> Schedule:
+def _faults(plan: HasSchedule) -> Schedule:
     return plan.schedule or ()
 
 

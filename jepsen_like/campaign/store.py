@@ -25,19 +25,27 @@ from types import MappingProxyType
 import msgspec
 
 from tercet.sim.faults.catalog import describe_schedule
-from tercet.sim.faults.nemesis import Band
+from tercet.sim.faults.nemesis import FaultInterval
 from tercet.sim.world.host import LogLine
 
 from ..checkers.verdict import Verdict
 from ..file_hints import meant
 from ..history.format import History, decode, encode
 from ..history.timeline import draw
-from .plan import Outcome, Plan, Record
+from .plan import Plan, Record, RunResult
 from .trust import trust_options
 
 __all__ = [
-    "Kept", "Told", "files_of", "load_outcomes", "load_plan", "load_run", "save_run", "story",
-    "unused", "write_files",
+    "StoredLogLine",
+    "StoredRun",
+    "files_of",
+    "load_outcomes",
+    "load_plan",
+    "load_run",
+    "save_run",
+    "story",
+    "unused",
+    "write_files",
 ]  # fmt: skip
 
 _encoder = msgspec.json.Encoder()
@@ -45,7 +53,7 @@ _encoder = msgspec.json.Encoder()
 
 def save_run(
     folder: Path,
-    outcome: Outcome,
+    outcome: RunResult,
     record: Record,
     trace: bytes = b"",
     *,
@@ -65,7 +73,7 @@ def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
 
 def files_of(
     folder: str,
-    outcome: Outcome,
+    outcome: RunResult,
     record: Record,
     trace: bytes = b"",
     *,
@@ -87,7 +95,7 @@ def files_of(
     return files
 
 
-def story(folder: Path, outcome: Outcome, record: Record) -> list[str]:
+def story(folder: Path, outcome: RunResult, record: Record) -> list[str]:
     """The run in words, the replaying command first."""
     plan = outcome.plan
     lines = [
@@ -127,7 +135,7 @@ def load_plan(folder: Path) -> Plan:
         raise ValueError(f"{path} is not a kept run: {_reason(error)}{meant(folder)}") from error
 
 
-class Told(msgspec.Struct, frozen=True, order=True):
+class StoredLogLine(msgspec.Struct, frozen=True, order=True):
     """A line of a member's log."""
 
     seconds: float  # of the run
@@ -137,37 +145,39 @@ class Told(msgspec.Struct, frozen=True, order=True):
     details: str  # name=value, ...
 
 
-def _told(logs: Mapping[str, Iterable[LogLine]]) -> list[Told]:
+def _told(logs: Mapping[str, Iterable[LogLine]]) -> list[StoredLogLine]:
     """All members' lines in the order of time."""
     return sorted(
-        Told(time / 1e9, name, level, message, " ".join(f"{key}={value}" for key, value in fields.items()))
+        StoredLogLine(
+            time / 1e9, name, level, message, " ".join(f"{key}={value}" for key, value in fields.items())
+        )
         for name, lines in logs.items()
         for time, level, message, fields in lines
     )
 
 
-class Kept(msgspec.Struct, frozen=True):
+class StoredRun(msgspec.Struct, frozen=True):
     """A kept run, read again. ``trace`` is empty when none was written."""
 
-    outcome: Outcome
+    outcome: RunResult
     verdict: Verdict
     history: History
-    bands: list[Band]
+    bands: list[FaultInterval]
     trace: bytes
-    logs: list[Told] = []
+    logs: list[StoredLogLine] = []
 
 
-def load_run(folder: Path) -> Kept:
+def load_run(folder: Path) -> StoredRun:
     """Read a run's folder; ``ValueError`` when it is none, or not whole."""
     trace, logs = folder / "run.trace", folder / "logs.jsonl"
     try:
-        return Kept(
-            msgspec.json.decode((folder / "outcome.json").read_bytes(), type=Outcome),
+        return StoredRun(
+            msgspec.json.decode((folder / "outcome.json").read_bytes(), type=RunResult),
             msgspec.json.decode((folder / "verdict.json").read_bytes(), type=Verdict),
             decode((folder / "history.cbor").read_bytes()),
-            msgspec.json.Decoder(Band).decode_lines((folder / "bands.json").read_bytes()),
+            msgspec.json.Decoder(FaultInterval).decode_lines((folder / "bands.json").read_bytes()),
             trace.read_bytes() if trace.exists() else b"",
-            msgspec.json.Decoder(Told).decode_lines(logs.read_bytes()) if logs.exists() else [],
+            msgspec.json.Decoder(StoredLogLine).decode_lines(logs.read_bytes()) if logs.exists() else [],
         )
     except (OSError, msgspec.MsgspecError) as error:
         raise ValueError(f"{folder} is not a kept run: {_reason(error)}{meant(folder)}") from error
@@ -177,11 +187,11 @@ def _reason(error: Exception) -> str:
     return (isinstance(error, OSError) and error.strerror) or str(error)
 
 
-def load_outcomes(folder: Path) -> list[Outcome]:
+def load_outcomes(folder: Path) -> list[RunResult]:
     """Every outcome of a campaign, in the order of running."""
     try:
         data = (folder / "campaign.jsonl").read_bytes()
     except OSError as error:
         raise ValueError(f"{folder} is not a campaign: {_reason(error)}{meant(folder)}") from error
-    decoder = msgspec.json.Decoder(Outcome)
+    decoder = msgspec.json.Decoder(RunResult)
     return [decoder.decode(line) for line in data.splitlines() if line.strip()]

@@ -15,7 +15,7 @@ from typing import Final
 
 from tercet.core.suggest import no_such
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.faults.knobs import SIZES
+from tercet.sim.faults.knobs import KNOBS
 
 from ..real.flags import FLAGS
 from ..workloads.features.registry import GUESTS
@@ -51,7 +51,7 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
         ValueError: the plan has an external action whose value is not in ``trusted`` (the message lists
             all actions), or a name that no campaign generates.
     """
-    _require_known("size", plan.sizes or (), FLAGS if plan.against else SIZES)
+    _require_known("size", plan.sizes or (), FLAGS if plan.against else KNOBS)
     _require_known("guest", plan.guests or (), GUESTS)
     _require_known("fault", (fault.kind for fault in plan.schedule or ()), KINDS)
     mutation_named(plan.mutation)

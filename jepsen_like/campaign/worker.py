@@ -23,10 +23,10 @@ import msgspec
 import tercet
 
 from .line_coverage import LineTracer
-from .plan import Outcome, Plan, carry_out
+from .plan import Plan, RunResult, run_plan
 from .store import files_of
 
-__all__ = ["Done", "Job", "broken", "main", "sources_digest"]
+__all__ = ["Job", "JobResult", "broken", "main", "sources_digest"]
 
 _IDLE_SECONDS: Final = 60.0
 
@@ -41,10 +41,10 @@ class Job(msgspec.Struct, frozen=True):
     workload: str | None = None  # text of the plan's own workload, where its file may not be
 
 
-class Done(msgspec.Struct, frozen=True):
+class JobResult(msgspec.Struct, frozen=True):
     """What came of a job: an outcome, or why it was refused."""
 
-    outcome: Outcome | None = None
+    outcome: RunResult | None = None
     files: dict[str, bytes] = {}
     refused: str = ""
 
@@ -73,21 +73,21 @@ def _tracer() -> LineTracer:
     return LineTracer()
 
 
-def do(job: Job) -> Done:
+def do(job: Job) -> JobResult:
     """Carry out one job. An error of the harness itself is an invalid outcome that names it."""
     if job.sources not in ("", sources_digest()):
         version = f"Tercet {tercet.__version__} with sources {sources_digest()}"
-        return Done(refused=f"has {version}, not {job.sources} as here: install the same there")
+        return JobResult(refused=f"has {version}, not {job.sources} as here: install the same there")
     try:
         parts: list[bytes] = []
         with _own_workload(job) as plan, _tracer() if job.lines else nullcontext():
-            outcome, record = carry_out(plan, parts.append if job.keep else None)
+            outcome, record = run_plan(plan, parts.append if job.keep else None)
         outcome.plan = msgspec.structs.replace(outcome.plan, profile=job.plan.profile or outcome.plan.profile)
         if job.lines:
             outcome.lines = _tracer().news()
-        return Done(outcome, files_of(job.keep, outcome, record, b"".join(parts)) if job.keep else {})
+        return JobResult(outcome, files_of(job.keep, outcome, record, b"".join(parts)) if job.keep else {})
     except Exception:  # whatever it is, the campaign goes on and reports this seed
-        return Done(broken(job.plan, traceback.format_exc()))
+        return JobResult(broken(job.plan, traceback.format_exc()))
 
 
 @contextmanager
@@ -102,9 +102,9 @@ def _own_workload(job: Job) -> Iterator[Plan]:
         yield msgspec.structs.replace(job.plan, profile=str(file))
 
 
-def broken(plan: Plan, story: str) -> Outcome:
+def broken(plan: Plan, story: str) -> RunResult:
     """What came of a plan that could not be carried out; the last line of ``story`` says why."""
-    return Outcome(
+    return RunResult(
         seed=plan.seed,
         digest="",
         verdict="invalid",

@@ -12,7 +12,7 @@ from typing import Final
 
 from tercet.core import rpc_errors
 
-from ..history.format import Answer, History, Operation
+from ..history.format import History, Operation, Response
 from .verdict import Verdict
 
 __all__ = ["ENDLESS", "check_forgotten", "compactions_of", "forgotten", "highest"]
@@ -43,7 +43,7 @@ def forgotten(history: History) -> list[tuple[int, int]]:
 def _told(operation: Operation, kinds: Container[str]) -> tuple[int, int] | None:
     """When somebody asked who was told the newest revision, and that; ``kinds`` and guests' puts tell it."""
     result = operation.result
-    if operation.f in kinds and isinstance(result, Answer) and result.revision:
+    if operation.f in kinds and isinstance(result, Response) and result.revision:
         return None if operation.serializable else (operation.invoke, result.revision)
     if operation.f.endswith(_PUT) and isinstance(result, int) and result:
         return operation.invoke, result

@@ -15,7 +15,7 @@ from typing import Final
 
 from tercet.core import rpc_errors
 
-from ..history.format import Answer, History, Operation, Request
+from ..history.format import History, Operation, Request, Response
 from .auto_compaction import compactions_of, highest
 from .etcd_model import request_of
 from .verdict import Verdict
@@ -57,7 +57,7 @@ class _Judge:
         answered = [
             (o.returned, o.result.revision)
             for o in history.operations
-            if o.returned is not None and isinstance(o.result, Answer) and o.result.revision
+            if o.returned is not None and isinstance(o.result, Response) and o.result.revision
         ]
         answered.sort()
         self.told_at = [time for time, _ in answered]
@@ -87,7 +87,7 @@ class _Judge:
 
     def _answered(self, operation: Operation) -> str:
         at, answer = operation.at, operation.result
-        if not at or not isinstance(answer, Answer):
+        if not at or not isinstance(answer, Response):
             return ""
         if at > answer.revision:
             return f"shows revision {at}, which is yet to come at {answer.revision}"
@@ -121,7 +121,7 @@ class _Judge:
             (time, revision) for time, revision in self.asked if (time, revision) != (operation.invoke, at)
         ]
         if operation.outcome == "ok":
-            assert isinstance(operation.result, Answer)
+            assert isinstance(operation.result, Response)
             if at > operation.result.revision:
                 return f"was done up to revision {at}, which is yet to come at {operation.result.revision}"
             if at <= highest(self.done, operation.invoke):

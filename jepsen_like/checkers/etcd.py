@@ -22,10 +22,10 @@ from operator import attrgetter
 
 import msgspec
 
-from ..history.format import Answer, History, Operation, Watch
-from .etcd_evidence import ELSEWHERE, Contradiction, Facts, collect, revision_of
+from ..history.format import History, Operation, Response, Watch
+from .etcd_evidence import ELSEWHERE, Contradiction, Evidence, collect, revision_of
 from .etcd_replay import replay
-from .verdict import Limits, Meter, Verdict
+from .verdict import Budget, Limits, Verdict
 
 __all__ = ["EtcdCheck", "check_etcd", "examine"]
 
@@ -43,7 +43,7 @@ class EtcdCheck(msgspec.Struct, frozen=True):
     """
 
     verdict: Verdict
-    facts: Facts | None = None
+    facts: Evidence | None = None
     gaps: dict[int, Operation | None] = {}
     doubted: tuple[Watch, ...] = ()
 
@@ -60,7 +60,7 @@ def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
 def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     """Like ``check_etcd``, and keep what the search decided."""
     limits = limits or Limits()
-    meter = Meter(limits)
+    meter = Budget(limits)
     total = len(history.operations)
     facts = collect(history)
     if isinstance(facts, Contradiction):
@@ -72,12 +72,12 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     done = replay(facts, after, history.header, meter, failed)
     if facts.shown and (done.contradiction is not None or done.limit is not None):
         facts.shown.clear()  # perhaps a watch is wrong: that is for its own check
-        meter = Meter(limits)
+        meter = Budget(limits)
         done = replay(facts, after, history.header, meter, failed)
     doubted: tuple[Watch, ...] = ()
     if facts.told and done.contradiction is not None:
         facts.told.clear()  # or it has missed something
-        meter = Meter(msgspec.structs.replace(limits, steps=min(limits.steps, _DEAF_STEPS)))
+        meter = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _DEAF_STEPS)))
         alone = replay(facts, after, history.header, meter, failed)
         if alone.limit is None:
             done, doubted = alone, tuple(facts.listeners)
@@ -92,7 +92,7 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     return EtcdCheck(valid, facts, done.order, doubted)
 
 
-def _invalid(found: Contradiction, history: History, meter: Meter, facts: Facts | None) -> Verdict:
+def _invalid(found: Contradiction, history: History, meter: Budget, facts: Evidence | None) -> Verdict:
     checked = 0
     if facts is not None:
         checked = sum(1 for revision in facts.written if revision < found.revision)
@@ -110,7 +110,7 @@ def _invalid(found: Contradiction, history: History, meter: Meter, facts: Facts 
     )
 
 
-def _real_time(history: History, facts: Facts) -> dict[int, int] | Contradiction:
+def _real_time(history: History, facts: Evidence) -> dict[int, int] | Contradiction:
     """Check rule 2; for each unknown operation the highest revision told before it was invoked."""
     operations = history.operations
     answered = [o for o in operations if o.outcome == "ok" and o.f not in _UNPLACED]
@@ -142,7 +142,7 @@ def _real_time(history: History, facts: Facts) -> dict[int, int] | Contradiction
         if operation.outcome == "info" or operation.serializable:
             continue
         answer = operation.result
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, Response)
         revision = answer.revision
         if revision < high or (revision == high and written.get(revision) is operation):
             return _too_late(operation, revision, highest, high)

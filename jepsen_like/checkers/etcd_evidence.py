@@ -14,11 +14,18 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..history.format import Answer, History, Kv, Operation, Request, Txn, View, Watch
+from ..history.format import History, Kv, Operation, Request, Response, Txn, View, Watch
 from .etcd_ranges import Version, in_range
 
 __all__ = [
-    "ELSEWHERE", "Contradiction", "Fact", "Facts", "collect", "is_write", "revision_of", "steps_done",
+    "ELSEWHERE",
+    "Contradiction",
+    "Evidence",
+    "Fact",
+    "collect",
+    "is_write",
+    "revision_of",
+    "steps_done",
     "validate_etcd",
 ]  # fmt: skip
 
@@ -42,7 +49,7 @@ Fact: TypeAlias = tuple[int, int, int, int]
 _THERE = (1 << 62, 0, -1)  # sorts behind what says more
 
 
-class Facts:
+class Evidence:
     """The placed operations and everything observed.
 
     ``written`` maps revisions to the answered writes that made them; ``reads`` maps revisions to the answered
@@ -127,7 +134,7 @@ def _validate_request(request: Operation | Request, txn: Txn | None) -> None:
 
 def revision_of(operation: Operation) -> int:
     """The header's revision of an answered operation."""
-    if not isinstance(operation.result, Answer) or operation.result.revision <= 0:
+    if not isinstance(operation.result, Response) or operation.result.revision <= 0:
         raise ValueError(
             f"an answered {operation.f} needs etcd's answer with a revision, got {operation.result!r}"
         )
@@ -140,10 +147,10 @@ def is_write(operation: Operation) -> bool:
     if f == "put":
         return True
     if f == "delete":
-        return isinstance(operation.result, Answer) and operation.result.count > 0
+        return isinstance(operation.result, Response) and operation.result.count > 0
     if f == "txn":
         answer, txn = operation.result, operation.value
-        if not isinstance(answer, Answer) or not isinstance(txn, Txn):
+        if not isinstance(answer, Response) or not isinstance(txn, Txn):
             raise ValueError(f"a txn needs a transaction and etcd's answer, got {txn!r} and {answer!r}")
         return any(
             step.f == "put" or (step.f == "delete" and part.count > 0)
@@ -152,7 +159,7 @@ def is_write(operation: Operation) -> bool:
     return False
 
 
-def steps_done(txn: Txn, answer: Answer) -> Iterator[tuple[Request, Answer]]:
+def steps_done(txn: Txn, answer: Response) -> Iterator[tuple[Request, Response]]:
     """The steps that a transaction did, those of nested ones in their places, with their answers.
 
     Raises:
@@ -168,9 +175,9 @@ def steps_done(txn: Txn, answer: Answer) -> Iterator[tuple[Request, Answer]]:
             yield step, part
 
 
-def collect(history: History) -> Facts | Contradiction:
+def collect(history: History) -> Evidence | Contradiction:
     """Place everything that names its place. A contradiction when two writes made one revision."""
-    facts = Facts(history.header.start_revision)
+    facts = Evidence(history.header.start_revision)
     written, reads = facts.written, facts.reads
     for operation in history.operations:
         if operation.f in ELSEWHERE:
@@ -205,7 +212,7 @@ def collect(history: History) -> Facts | Contradiction:
 class _Observer:
     """Collects what is known of gaps; without any, a replay needs none of it."""
 
-    def __init__(self, history: History, facts: Facts) -> None:
+    def __init__(self, history: History, facts: Evidence) -> None:
         self.history, self.facts = history, facts
         self.found: dict[str, set[Fact]] = {}
 
@@ -234,7 +241,7 @@ class _Observer:
 
     def _operation(self, operation: Operation, revision: int, *, wrote: bool) -> None:
         answer = operation.result
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, Response)
         if isinstance(operation.value, Txn):
             for step, part in steps_done(operation.value, answer):
                 if not step.at:
@@ -243,7 +250,7 @@ class _Observer:
             asked = Request(operation.f, operation.key, range_end=operation.range_end, view=operation.view)
             self._step(asked, answer, revision, wrote=wrote)
 
-    def _step(self, asked: Request, answer: Answer, revision: int, *, wrote: bool) -> None:
+    def _step(self, asked: Request, answer: Response, revision: int, *, wrote: bool) -> None:
         """``wrote``: the step, or one beside it, made that revision, so that it may show what was before."""
         whole = asked.view is None or not asked.view.keys_only
         for kv in answer.kvs:
@@ -283,7 +290,7 @@ class _Observer:
         for revision, operations in self.facts.reads.items():
             for operation in operations:
                 answer = operation.result
-                if operation.f != "get" or not operation.range_end or not isinstance(answer, Answer):
+                if operation.f != "get" or not operation.range_end or not isinstance(answer, Response):
                     continue
                 if answer.count != len(answer.kvs):
                     continue

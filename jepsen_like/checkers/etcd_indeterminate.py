@@ -11,17 +11,17 @@ from collections.abc import Iterator
 from typing import TypeAlias
 
 from ..history.format import Header, Operation, Request
-from .etcd_evidence import Facts
+from .etcd_evidence import Evidence
 from .etcd_model import Effects, execute, request_of
 from .etcd_ranges import Store, Version, in_range
 
-__all__ = ["Authors", "Candidate"]
+__all__ = ["Candidate", "WriteCandidates"]
 
-#: The place of an unknown operation in ``Facts.unknown`` (None: a stranger), and what it did.
+#: The place of an unknown operation in ``Evidence.unknown`` (None: a stranger), and what it did.
 Candidate: TypeAlias = tuple[int | None, Effects]
 
 
-class Authors:
+class WriteCandidates:
     """Finds candidates in a replay under way.
 
     Args:
@@ -31,7 +31,7 @@ class Authors:
     """
 
     def __init__(
-        self, facts: Facts, after: dict[int, int], header: Header, store: Store, used: dict[int, int]
+        self, facts: Evidence, after: dict[int, int], header: Header, store: Store, used: dict[int, int]
     ) -> None:
         self.facts, self.after, self.store, self.used = facts, after, store, used
         self.closed, self.guests = header.closed, bool(header.guests)
@@ -215,7 +215,7 @@ def _puts(request: Request) -> Iterator[tuple[str, str]]:
             yield from _puts(step)
 
 
-def _telling(facts: Facts) -> frozenset[tuple[str, str]]:
+def _telling(facts: Evidence) -> frozenset[tuple[str, str]]:
     """Ranges in which somebody compares values, or keeps them: a later revision tells which there was."""
     reads = (operation for part in facts.reads.values() for operation in part)
     requests = [request_of(o) for o in (*facts.unknown, *facts.written.values(), *reads) if o.f != "revoke"]

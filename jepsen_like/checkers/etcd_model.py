@@ -11,7 +11,7 @@ from collections.abc import Callable
 from operator import eq, gt, lt, ne
 from typing import Any, Final, TypeAlias
 
-from ..history.format import Answer, Comparison, Operation, Request, Txn
+from ..history.format import Comparison, Operation, Request, Response, Txn
 from .etcd_ranges import Store, Version, check_get, compare_kvs, matching
 
 __all__ = ["Effects", "execute", "request_of"]
@@ -63,7 +63,7 @@ def execute(operation: Operation, store: Store, before: int, past: Past | None =
     """
     if operation.f == "revoke":
         return [(key, None) for key in sorted(store) if store[key][4] == operation.lease], ""
-    answer = operation.result if isinstance(operation.result, Answer) else None
+    answer = operation.result if isinstance(operation.result, Response) else None
     run = _Run(store, before, past)
     mismatch = run.step(request_of(operation), answer, inner=False)
     return run.effects, mismatch
@@ -78,7 +78,7 @@ class _Run:
         self.store, self.before, self.past = store, before, past
         self.effects: Effects = []
 
-    def step(self, request: Request, answer: Answer | None, *, inner: bool) -> str:
+    def step(self, request: Request, answer: Response | None, *, inner: bool) -> str:
         """Do one step; how its answer differs."""
         f = request.f
         if f == "txn":
@@ -96,7 +96,7 @@ class _Run:
                 return f"its {f} tells revision {answer.revision}, it should be {revision}"
         return mismatch
 
-    def _get(self, request: Request, answer: Answer | None, *, inner: bool) -> str:
+    def _get(self, request: Request, answer: Response | None, *, inner: bool) -> str:
         if answer is None:
             return ""
         store = self.store
@@ -106,7 +106,7 @@ class _Run:
             store = self.past(request.at)
         return check_get(store, request, answer)
 
-    def _put(self, request: Request, answer: Answer | None, *, inner: bool) -> str:
+    def _put(self, request: Request, answer: Response | None, *, inner: bool) -> str:
         key, old = request.key, self.store.get(request.key)
         mismatch = ""
         if answer is not None:
@@ -120,7 +120,7 @@ class _Run:
         self._write([(key, (value, created, revision, kept[3] + 1, lease))], inner=inner)
         return mismatch
 
-    def _delete(self, request: Request, answer: Answer | None, *, inner: bool) -> str:
+    def _delete(self, request: Request, answer: Response | None, *, inner: bool) -> str:
         keys = matching(self.store, request.key, request.range_end)
         mismatch = ""
         if answer is not None:
@@ -142,14 +142,14 @@ class _Run:
                     self.store[key] = version
         self.effects += effects
 
-    def _branch(self, txn: Txn, answer: Answer | None, judged: Store) -> str:
+    def _branch(self, txn: Txn, answer: Response | None, judged: Store) -> str:
         """Comparisons, those of nested transactions too, see the store before anything was written."""
         holds = all(_holds(comparison, judged) for comparison in txn.compare)
         if answer is not None and answer.succeeded is not holds:
             does = "hold" if holds else "do not hold"
             return f"its comparisons {does}, it answered succeeded={answer.succeeded}"
         steps = txn.then if holds else txn.otherwise
-        answers: tuple[Answer | None, ...] = (None,) * len(steps) if answer is None else answer.answers
+        answers: tuple[Response | None, ...] = (None,) * len(steps) if answer is None else answer.answers
         if len(answers) != len(steps):
             return f"it has {len(answers)} answers to {len(steps)} steps"
         for step, part in zip(steps, answers, strict=True):

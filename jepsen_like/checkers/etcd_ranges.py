@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final, TypeAlias
 
-from ..history.format import Answer, Kv, Request, View
+from ..history.format import Kv, Request, Response, View
 from ..history.timeline import shown
 
 __all__ = ["Store", "Version", "check_get", "compare_kvs", "in_range", "matching", "text_of"]
@@ -35,7 +35,7 @@ def matching(store: Store, key: str, range_end: str) -> list[str]:
     return sorted(candidate for candidate in store if key <= candidate < range_end)
 
 
-def check_get(store: Store, request: Request, answer: Answer) -> str:
+def check_get(store: Store, request: Request, answer: Response) -> str:
     """How the answer to a get differs from what the store holds, in words; "" when it is right."""
     keys = matching(store, request.key, request.range_end)
     if 0 <= answer.count != len(keys):

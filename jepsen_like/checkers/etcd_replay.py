@@ -18,11 +18,11 @@ from collections.abc import Iterator
 import msgspec
 
 from ..history.format import Header, Operation, Txn
-from .etcd_evidence import Contradiction, Facts
-from .etcd_indeterminate import Authors, Candidate
+from .etcd_evidence import Contradiction, Evidence
+from .etcd_indeterminate import Candidate, WriteCandidates
 from .etcd_model import Effects, execute
 from .etcd_ranges import Store, Version, text_of
-from .verdict import Meter
+from .verdict import Budget
 
 __all__ = ["Replay", "replay"]
 
@@ -39,7 +39,7 @@ class Replay(msgspec.Struct, frozen=True):
 
 
 def replay(
-    facts: Facts, after: dict[int, int], header: Header, meter: Meter, failed: list[Operation]
+    facts: Evidence, after: dict[int, int], header: Header, meter: Budget, failed: list[Operation]
 ) -> Replay:
     """Replay the whole history.
 
@@ -66,7 +66,7 @@ class _Choice:
 
 class _Replayer:
     def __init__(
-        self, facts: Facts, after: dict[int, int], header: Header, meter: Meter, failed: list[Operation]
+        self, facts: Evidence, after: dict[int, int], header: Header, meter: Budget, failed: list[Operation]
     ) -> None:
         self.facts, self.meter, self.failed = facts, meter, failed
         self.store: Store = {}
@@ -74,7 +74,7 @@ class _Replayer:
         self.choices: list[_Choice] = []
         self.used: dict[int, int] = {}  # unknown operation -> revision
         self.deepest: Contradiction | None = None
-        self.authors = Authors(facts, after, header, self.store, self.used)
+        self.authors = WriteCandidates(facts, after, header, self.store, self.used)
 
     def run(self) -> Replay:
         revision = self.facts.start + 1

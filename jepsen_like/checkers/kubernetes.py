@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from ..history.format import Answer, History, Kv, Operation, Request, Txn, Watch, WatchEvent
+from ..history.format import History, Kv, Operation, Request, Response, Txn, Watch, WatchEvent
 
 __all__ = ["as_etcd_tells"]
 
@@ -25,7 +25,7 @@ def as_etcd_tells(history: History) -> History:
         revisions[kv.key] |= {kv.create_revision, kv.mod_revision} if kv.create_revision else set()
     for operation in history.operations:
         for key in _put(operation):
-            assert isinstance(operation.result, Answer)
+            assert isinstance(operation.result, Response)
             revisions[key].add(operation.result.revision)
     puts = {key: sorted(found) for key, found in revisions.items()}
 
@@ -36,7 +36,7 @@ def as_etcd_tells(history: History) -> History:
         number = bisect_right(found, kv.mod_revision) - bisect_left(found, kv.create_revision)
         return replace(kv, version=number)
 
-    def answer(one: Answer) -> Answer:
+    def answer(one: Response) -> Response:
         return replace(one, kvs=tuple(map(count, one.kvs)), answers=tuple(map(answer, one.answers)))
 
     def event(one: WatchEvent) -> WatchEvent:
@@ -50,7 +50,7 @@ def as_etcd_tells(history: History) -> History:
     return replace(
         history,
         operations=tuple(
-            replace(one, result=answer(one.result)) if isinstance(one.result, Answer) else one
+            replace(one, result=answer(one.result)) if isinstance(one.result, Response) else one
             for one in history.operations
         ),
         watches=tuple(map(watch, history.watches)),
@@ -59,7 +59,7 @@ def as_etcd_tells(history: History) -> History:
 
 def _told(history: History) -> Iterator[Kv]:
     """Every key as anybody was shown it."""
-    answers = [one.result for one in history.operations if isinstance(one.result, Answer)]
+    answers = [one.result for one in history.operations if isinstance(one.result, Response)]
     while answers:
         answer = answers.pop()
         yield from answer.kvs
@@ -76,7 +76,7 @@ def _told(history: History) -> Iterator[Kv]:
 def _put(operation: Operation) -> Iterator[str]:
     """The keys that an answered operation has put."""
     answer = operation.result
-    if not isinstance(answer, Answer):
+    if not isinstance(answer, Response):
         return
     if operation.f == "put":
         yield operation.key

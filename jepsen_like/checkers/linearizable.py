@@ -15,7 +15,7 @@ import msgspec
 
 from ..history.format import Operation
 from .models import Model
-from .verdict import Limits, Meter, Verdict
+from .verdict import Budget, Limits, Verdict
 from .wgl import partitions, search
 
 __all__ = ["check_linearizable", "shrink"]
@@ -40,7 +40,7 @@ def check_linearizable(
     everything = list(operations)
     for operation in everything:
         model.validate(operation)
-    meter = Meter(limits)
+    meter = Budget(limits)
     unknown: Verdict | None = None
     for key, part in sorted(partitions(everything).items()):
         found = search(part, model, meter)
@@ -123,7 +123,9 @@ def shrink(failing: Sequence[Operation], model: Model, limits: Limits | None = N
     Within a tenth of the limits' steps; when they run out, the smallest found so far.
     """
     limits = limits or Limits()
-    allowed = Meter(msgspec.structs.replace(limits, steps=max(limits.steps // 10, 1), seconds=limits.seconds))
+    allowed = Budget(
+        msgspec.structs.replace(limits, steps=max(limits.steps // 10, 1), seconds=limits.seconds)
+    )
 
     def still_invalid(candidate: list[Operation]) -> bool:
         return allowed.exceeded() is None and search(candidate, model, allowed).verdict == "invalid"

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, Protocol, TypeAlias
 
-from ..history.format import Answer, Operation, Result, Scalar, Term, Txn, Value
+from ..history.format import Operation, Response, Result, Scalar, Term, Txn, Value
 
 __all__ = ["IMPOSSIBLE", "MODELS", "CasRegister", "Impossible", "KeyValue", "Model", "Register", "State"]
 
@@ -61,7 +61,7 @@ def _require_plain(model: Model, operation: Operation) -> None:
     for option in ("range_end", "serializable", "at", "prev_kv", "lease", "keep", "view"):
         if getattr(operation, option):
             raise ValueError(f"the {model.name} model does not support {option}")
-    if isinstance(operation.value, Txn) or isinstance(operation.result, Answer):
+    if isinstance(operation.value, Txn) or isinstance(operation.result, Response):
         raise ValueError(f"the {model.name} model does not support etcd transactions and responses")
     if operation.f in ("read", "get"):
         if operation.value is not None:

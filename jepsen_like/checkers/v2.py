@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..history.format import Answer, History, Kv, Operation, Watch
+from ..history.format import History, Kv, Operation, Response, Watch
 from .verdict import Verdict
 
 __all__ = ["check_v2", "validate_v2"]
@@ -38,7 +38,7 @@ def validate_v2(operation: Operation) -> None:
     if operation.f not in ("get", "put", "cas", "delete", "refresh"):
         raise ValueError(f"the v2 model has no operation {operation.f!r}")
     result = operation.result
-    is_response = isinstance(result, Answer) and (result.kvs or operation.f == "get")
+    is_response = isinstance(result, Response) and (result.kvs or operation.f == "get")
     if operation.outcome == "ok" and not is_response:
         raise ValueError(f"a completed {operation.f} needs a v2 response, got {result!r}")
 
@@ -49,7 +49,7 @@ def check_v2(history: History, *, bound_seconds: float = 4.0) -> Verdict:
     Args:
         bound_seconds: how long a key may outlive its TTL in a healed cluster: an election and its detection.
     """
-    calls = [one for one in history.operations if one.outcome == "ok" and isinstance(one.result, Answer)]
+    calls = [one for one in history.operations if one.outcome == "ok" and isinstance(one.result, Response)]
     calls.sort(key=lambda one: one.invoke)
     changes = _changes(calls)
     lost = [one for one in history.operations if one.f == "delete" and one.outcome == "info"]
@@ -69,8 +69,8 @@ def _first(found: Iterator[_Broken]) -> _Broken | None:
     return next(found, None)
 
 
-def _told(operation: Operation) -> Answer:
-    assert isinstance(operation.result, Answer)
+def _told(operation: Operation) -> Response:
+    assert isinstance(operation.result, Response)
     return operation.result
 
 

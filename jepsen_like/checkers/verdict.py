@@ -15,7 +15,7 @@ import msgspec
 
 from ..history.format import Operation, Watch
 
-__all__ = ["EXIT_CODES", "Limits", "Meter", "Status", "Verdict", "worst"]
+__all__ = ["EXIT_CODES", "Budget", "Limits", "Status", "Verdict", "worst"]
 
 Status: TypeAlias = Literal["valid", "invalid", "unknown"]
 EXIT_CODES: dict[str, int] = {"valid": 0, "invalid": 1, "unknown": 2}
@@ -35,7 +35,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     clock: Callable[[], float] | None = None
 
 
-class Meter:
+class Budget:
     """What is left of the limits during one check."""
 
     __slots__ = ("_clock", "_deadline", "limits", "states", "steps")

@@ -25,7 +25,7 @@ import msgspec
 
 from ..history.format import Operation
 from .models import Impossible, Model, State
-from .verdict import Limits, Meter, Status
+from .verdict import Budget, Limits, Status
 
 __all__ = ["Search", "partitions", "search"]
 
@@ -97,14 +97,14 @@ class _Table:
         return number
 
 
-def search(operations: Sequence[Operation], model: Model, meter: Meter | None = None) -> Search:
+def search(operations: Sequence[Operation], model: Model, meter: Budget | None = None) -> Search:
     """Search one partition for an order that explains every answer.
 
     Args:
         operations: one partition, accepted by ``model.validate``, without failed operations.
         meter: what may be spent; shared between partitions by the caller. None: the default limits.
     """
-    spent = meter or Meter(Limits())
+    spent = meter or Budget(Limits())
     table = _Table(model, operations)
     known = sorted(
         (i for i, o in enumerate(operations) if o.returned is not None), key=lambda i: operations[i].invoke
@@ -134,7 +134,7 @@ class _Searcher:
         known: list[int],
         unknown: list[int],
         table: _Table,
-        meter: Meter,
+        meter: Budget,
     ) -> None:
         self.known, self.unknown, self.table, self.meter = known, unknown, table, meter
         self.kinds = [table.kinds[i] for i in known]

@@ -15,12 +15,12 @@ from google.protobuf.message import Message
 
 from tercet.core.wire.proto import auth_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 
 from .messages import PREFIX
-from .seed_corpus import PLAIN, Aim, Guise
+from .seed_corpus import PLAIN, FuzzIdentity, FuzzTarget
 
-__all__ = ["FLAGS", "Vault"]
+__all__ = ["FLAGS", "Canaries"]
 
 #: What members under this kind of fire are started with: guesses at passwords shall not cost seconds.
 FLAGS: Final = ("--bcrypt-cost", "4")
@@ -32,14 +32,16 @@ _AUTH: Final = "/etcdserverpb.Auth/"
 Answer = TypeVar("Answer", bound=Message)
 
 
-class Vault:
+class Canaries:
     """The secrets of one run. ``mark`` is drawn by the caller; no stream may hold it by chance."""
 
     def __init__(self, mark: str) -> None:
         self._mark = mark
         self.login = (_ROOT, f"password-{mark}")
         self.key = f"vault/{mark}".encode()
-        self.aim = Aim(key=b"vault/", end=b"vault0", lease=_LEASE, user="busy", role="vaulted", guarded=True)
+        self.aim = FuzzTarget(
+            key=b"vault/", end=b"vault0", lease=_LEASE, user="busy", role="vaulted", guarded=True
+        )
         self.guise = PLAIN
         self._before: tuple[object, ...] = ()
 
@@ -47,7 +49,7 @@ class Vault:
         """Whether the mark is in there, as it is or within base64."""
         return any(form in data for form in _forms(self._mark.encode()))
 
-    async def fill(self, open_client: Callable[..., Client]) -> None:
+    async def fill(self, open_client: Callable[..., RpcClient]) -> None:
         """Make users, roles and secrets on an open cluster, enable authentication, and get the tokens."""
         async with open_client() as client:
             await self._make_users(client)
@@ -61,12 +63,12 @@ class Vault:
             async with open_client(login=(name, name)) as client:
                 await client.log_in()
                 tokens.append(client.metadata[0][1])
-        self.guise = Guise(aim=self.aim, tokens=tuple(tokens))
+        self.guise = FuzzIdentity(aim=self.aim, tokens=tuple(tokens))
         async with open_client(login=self.login) as client:
             await client.log_in()
             self._before = await _inventory(client)
 
-    async def _make_users(self, client: Client) -> None:
+    async def _make_users(self, client: RpcClient) -> None:
         users = ((_ROOT, self.login[1]), ("idle", "idle"), ("busy", "busy"),
                  (f"user-{self._mark}", self.login[1]))  # fmt: skip
         for name, password in users:
@@ -84,7 +86,7 @@ class Vault:
             given = rpc.AuthUserGrantRoleRequest(user=user, role=role)
             await _call(client, _AUTH + "UserGrantRole", given, rpc.AuthUserGrantRoleResponse)
 
-    async def changes(self, client: Client) -> Sequence[str]:
+    async def changes(self, client: RpcClient) -> Sequence[str]:
         """What is not as it was. The client is root's."""
         after = await _inventory(client)
         return [
@@ -100,7 +102,7 @@ def _forms(mark: bytes) -> tuple[bytes, ...]:
     return (mark, *(text[4:-4] for text in shifted))
 
 
-async def _inventory(client: Client) -> tuple[object, ...]:
+async def _inventory(client: RpcClient) -> tuple[object, ...]:
     secrets = await client.get(b"vault/", range_end=b"vault0")
     users = await _call(client, _AUTH + "UserList", rpc.AuthUserListRequest(), rpc.AuthUserListResponse)
     roles = await _call(client, _AUTH + "RoleList", rpc.AuthRoleListRequest(), rpc.AuthRoleListResponse)
@@ -119,6 +121,6 @@ async def _inventory(client: Client) -> tuple[object, ...]:
     return secrets.kvs, owners, rights, [member.id for member in await client.members()]
 
 
-async def _call(client: Client, path: str, request: Any, answer: type[Answer]) -> Answer:
+async def _call(client: RpcClient, path: str, request: Any, answer: type[Answer]) -> Answer:
     answered: Awaitable[Answer] = client.call(path, request, answer.FromString)
     return await answered

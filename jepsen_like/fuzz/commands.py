@@ -26,7 +26,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from ..bench.targets import Target, TargetFailed
-from .canaries import FLAGS, Vault
+from .canaries import FLAGS, Canaries
 from .peer import PeerTarget
 from .run import Endpoint, Tally, fuzz
 
@@ -72,7 +72,7 @@ class _Members:
         lines = (self._own.folder / f"m{number}.log").read_text(errors="replace").splitlines()
         return "\n".join(line for line in lines[-60:] if '"level":"warn"' not in line)
 
-    def loud_lines(self, vault: Vault | None) -> list[str]:
+    def loud_lines(self, vault: Canaries | None) -> list[str]:
         """The different error lines of the members' logs, and those that tell a secret."""
         found: Counter[str] = Counter()
         for number in range(len(self._own.processes) if self._own else 0):
@@ -173,7 +173,7 @@ def fuzz_command(
         raise click.UsageError("need one --peer-endpoint for each --client-endpoint, or none")
     if auth and clients:
         raise click.UsageError("--auth fills and guards members of its own: leave --client-endpoint out")
-    vault = Vault(f"{SystemRandom().getrandbits(96):024x}") if auth else None
+    vault = Canaries(f"{SystemRandom().getrandbits(96):024x}") if auth else None
     seed = SystemRandom().getrandbits(32) if seed is None else seed
     tally = Tally()
     try:
@@ -206,7 +206,7 @@ def _run(
     numbers: range,
     jobs: int,
     bar: Progress,
-    vault: Vault | None,
+    vault: Canaries | None,
 ) -> dict[str, Any]:
     """Everything but the printing; the report as plain values."""
     before, entries_before, begun = members.rss_bytes(), members.entries(), time.monotonic()

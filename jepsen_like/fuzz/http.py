@@ -11,7 +11,7 @@ from tercet.net.server.gateway.gateway import PREFIXES, ROUTES
 
 from .messages import PREFIX
 from .mutate import damage_bytes
-from .seed_corpus import Guise, every_json
+from .seed_corpus import FuzzIdentity, every_json
 from .v2 import v2_requests
 
 __all__ = ["http1_stream"]
@@ -71,7 +71,7 @@ def _valid(rng: random.Random) -> tuple[str, str]:
     return path, json.dumps(body)
 
 
-def _hostile(rng: random.Random, guise: Guise) -> tuple[str, str]:
+def _hostile(rng: random.Random, guise: FuzzIdentity) -> tuple[str, str]:
     """A body of known field names with values that do not belong there."""
     kept_out = _KEPT_OUT_GUARDED if guise.aim.guarded else _KEPT_OUT
     paths = [path for path in sorted(ROUTES) if not path.startswith(kept_out)]
@@ -111,7 +111,7 @@ def _page(rng: random.Random) -> bytes:
     return "\r\n".join([*head, "", ""]).encode("latin-1")
 
 
-def http1_stream(rng: random.Random, guise: Guise) -> tuple[str, bytes]:
+def http1_stream(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
     """One connection's requests as (what they are, their bytes)."""
     draw = rng.randrange(16)
     if draw >= 14:

@@ -13,7 +13,7 @@ from tercet.core.wire.http2.frames import FRAME, PREFACE, settings_frame
 
 from .messages import ask, change, garbage
 from .mutate import damage_bytes, damage_pieces
-from .seed_corpus import Guise, every
+from .seed_corpus import FuzzIdentity, every
 
 __all__ = ["http2_stream"]
 
@@ -85,7 +85,7 @@ def _request(
     return pieces
 
 
-def _draw(rng: random.Random, kind: str, guise: Guise) -> tuple[str, bytes]:
+def _draw(rng: random.Random, kind: str, guise: FuzzIdentity) -> tuple[str, bytes]:
     """A path and a message of one kind."""
     if kind == "every":
         return every(rng, guise.aim)
@@ -94,7 +94,7 @@ def _draw(rng: random.Random, kind: str, guise: Guise) -> tuple[str, bytes]:
     return (ask if kind == "ask" else change)(rng)
 
 
-def _session(rng: random.Random, kind: str, guise: Guise) -> list[bytes]:
+def _session(rng: random.Random, kind: str, guise: FuzzIdentity) -> list[bytes]:
     encoder = Encoder()
     window = rng.choice((0, 1, 65535, 65535, 2**31 - 1, 2**31))
     pieces = [PREFACE, settings_frame(((4, window),) if rng.random() < 0.3 else ())]
@@ -138,7 +138,7 @@ def _table_bomb(rng: random.Random) -> list[bytes]:
     return [PREFACE, settings_frame(()), *frames]
 
 
-def http2_stream(rng: random.Random, guise: Guise) -> tuple[str, bytes]:
+def http2_stream(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
     """One session as (what it is, its bytes)."""
     draw = rng.randrange(26)
     if draw == 0:

@@ -14,13 +14,13 @@ from tercet.core.wire.peer import (
     FORMAT_VERSION,
     FRAME_BYTES_MAX,
     MAGIC,
-    Answer,
     Batch,
     Call,
+    CallResponse,
     Frame,
     Hello,
+    HelloAck,
     Ping,
-    Welcome,
     encode,
 )
 
@@ -89,7 +89,7 @@ def _implausible(rng: random.Random, sender: int, to: int) -> bytes:
 def _unframed(rng: random.Random, target: PeerTarget) -> bytes:
     """A frame whose checksum is right and whose content is not a frame, or not one for here."""
     pack = msgspec.msgpack.encode
-    foreign: list[Frame] = [Welcome(1), Answer(1, 0, "", b""), Hello(FORMAT_VERSION, 1, 2, 3)]
+    foreign: list[Frame] = [HelloAck(1), CallResponse(1, 0, "", b""), Hello(FORMAT_VERSION, 1, 2, 3)]
     draw = rng.randrange(7)
     if draw == 0:
         return _framed(rng.randbytes(rng.randrange(200)))

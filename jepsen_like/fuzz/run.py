@@ -21,11 +21,11 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.wire.http2.frames import PREFACE
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 
-from .canaries import Vault
+from .canaries import Canaries
 from .peer import PeerTarget
 from .seed_corpus import PLAIN
 from .streams import ByteStream, stream_of
@@ -99,7 +99,7 @@ def legible(port: str, sent: bytes, received: bytes) -> bool:
 class _Sender:
     """Sends streams until there are none left."""
 
-    def __init__(self, endpoints: Sequence[Endpoint], tally: Tally, vault: Vault | None) -> None:
+    def __init__(self, endpoints: Sequence[Endpoint], tally: Tally, vault: Canaries | None) -> None:
         self._endpoints = endpoints
         self._tally = tally
         self._vault = vault
@@ -195,9 +195,9 @@ class _Witness:
         self._acknowledged: dict[bytes, bytes] = {}
         self.finished = False
 
-    def client(self) -> Client:
+    def client(self) -> RpcClient:
         """A new client of this member."""
-        return Client(self._world, [self._url], request_timeout=10.0, login=self._login)
+        return RpcClient(self._world, [self._url], request_timeout=10.0, login=self._login)
 
     async def work(self) -> None:
         """Write and read until ``finished``; the call under way then is finished, too."""
@@ -211,7 +211,7 @@ class _Witness:
                 await self._round(client, key, b"%d" % round_number)
                 await trio.sleep(WITNESS_SECONDS)
 
-    async def _round(self, client: Client, key: bytes, value: bytes) -> None:
+    async def _round(self, client: RpcClient, key: bytes, value: bytes) -> None:
         tally = self._tally
         begun = trio.current_time()
         try:
@@ -243,7 +243,7 @@ class _Witness:
                 if [kv.value for kv in found.kvs] != [value]:
                     self._tally.find(f"lost: {key!r} was acknowledged as {value!r}, is {found.kvs!r}")
 
-    async def logged_in(self, client: Client) -> bool:
+    async def logged_in(self, client: RpcClient) -> bool:
         """Log in; whether that was possible, as it is while nobody else changes anything."""
         try:
             await client.log_in()
@@ -262,7 +262,7 @@ async def fuzz(
     tally: Tally,
     progress: Callable[[int], None],
     alive: Callable[[], str],
-    vault: Vault | None = None,
+    vault: Canaries | None = None,
 ) -> None:
     """Send the streams ``numbers`` of ``seed``, ``jobs`` at once; fills ``tally``.
 
@@ -278,7 +278,7 @@ async def fuzz(
     world = real_world("fuzz", write_log=lambda line: None, environment={})
     if vault is not None:
         urls = [f"http://{e.client[0]}:{e.client[1]}" for e in endpoints]
-        await vault.fill(partial(Client, world, urls, request_timeout=10.0))
+        await vault.fill(partial(RpcClient, world, urls, request_timeout=10.0))
     guise, login = (PLAIN, None) if vault is None else (vault.guise, vault.login)
     witnesses = [_Witness(world, endpoint, number, tally, login) for number, endpoint in enumerate(endpoints)]
     todo = iter(numbers)

@@ -27,10 +27,10 @@ from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.gateway import ROUTES
 from tercet.net.server.gateway.json_codec import to_json
 
-__all__ = ["PLAIN", "Aim", "Guise", "every", "every_json"]
+__all__ = ["PLAIN", "FuzzIdentity", "FuzzTarget", "every", "every_json"]
 
 
-class Aim(msgspec.Struct, frozen=True, kw_only=True):
+class FuzzTarget(msgspec.Struct, frozen=True, kw_only=True):
     """What the requests are after."""
 
     key: bytes
@@ -41,10 +41,10 @@ class Aim(msgspec.Struct, frozen=True, kw_only=True):
     guarded: bool  # the one who asks has no right to it: nothing need be left out
 
 
-class Guise(msgspec.Struct, frozen=True, kw_only=True):
+class FuzzIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """As whom the streams of a run speak, and what they are after."""
 
-    aim: Aim
+    aim: FuzzTarget
     tokens: tuple[str, ...]  # of users that have no right to what is aimed at; none: an open cluster
 
     def token(self, rng: random.Random) -> str:
@@ -54,14 +54,14 @@ class Guise(msgspec.Struct, frozen=True, kw_only=True):
         return rng.choice(self.tokens)
 
 
-_OPEN: Final = Aim(key=b"fuzz/e", end=b"fuzz0", lease=7, user="nobody", role="nothing", guarded=False)
+_OPEN: Final = FuzzTarget(key=b"fuzz/e", end=b"fuzz0", lease=7, user="nobody", role="nothing", guarded=False)
 
-PLAIN: Final = Guise(aim=_OPEN, tokens=())
+PLAIN: Final = FuzzIdentity(aim=_OPEN, tokens=())
 
-_Make: TypeAlias = Callable[[Aim, random.Random], Message]
+_Make: TypeAlias = Callable[[FuzzTarget, random.Random], Message]
 
 
-def _range(aim: Aim, rng: random.Random) -> rpc.RangeRequest:
+def _range(aim: FuzzTarget, rng: random.Random) -> rpc.RangeRequest:
     return rpc.RangeRequest(
         key=rng.choice((aim.key, aim.key, b"\0")),
         range_end=rng.choice((b"", aim.end, b"\0")),
@@ -73,18 +73,18 @@ def _range(aim: Aim, rng: random.Random) -> rpc.RangeRequest:
     )
 
 
-def _put(aim: Aim, rng: random.Random) -> rpc.PutRequest:
+def _put(aim: FuzzTarget, rng: random.Random) -> rpc.PutRequest:
     return rpc.PutRequest(
         key=aim.key, value=b"fuzz", lease=rng.choice((0, aim.lease)), prev_kv=True,
         ignore_lease=rng.random() < 0.2,
     )  # fmt: skip
 
 
-def _delete(aim: Aim, rng: random.Random) -> rpc.DeleteRangeRequest:
+def _delete(aim: FuzzTarget, rng: random.Random) -> rpc.DeleteRangeRequest:
     return rpc.DeleteRangeRequest(key=aim.key, range_end=rng.choice((b"", aim.end)), prev_kv=True)
 
 
-def _txn(aim: Aim, rng: random.Random) -> rpc.TxnRequest:
+def _txn(aim: FuzzTarget, rng: random.Random) -> rpc.TxnRequest:
     """What is aimed at stands in a compare, in either branch, or in a transaction within."""
     put = rpc.RequestOp(request_put=_put(aim, rng))
     get = rpc.RequestOp(request_range=_range(aim, rng))
@@ -102,7 +102,7 @@ def _txn(aim: Aim, rng: random.Random) -> rpc.TxnRequest:
     )
 
 
-def _watch(aim: Aim, rng: random.Random) -> Message:
+def _watch(aim: FuzzTarget, rng: random.Random) -> Message:
     create = rpc.WatchCreateRequest(
         key=rng.choice((aim.key, b"\0")),
         range_end=rng.choice((b"", aim.end, b"\0")) if aim.guarded else aim.end,
@@ -113,7 +113,7 @@ def _watch(aim: Aim, rng: random.Random) -> Message:
     return rpc.WatchRequest(create_request=create)
 
 
-def _reflection(aim: Aim, rng: random.Random) -> Message:
+def _reflection(aim: FuzzTarget, rng: random.Random) -> Message:
     return rng.choice((
         reflection_pb2.ServerReflectionRequest(list_services="*"),
         reflection_pb2.ServerReflectionRequest(file_by_filename="rpc.proto"),
@@ -122,21 +122,21 @@ def _reflection(aim: Aim, rng: random.Random) -> Message:
     ))  # fmt: skip
 
 
-def _machine_call(aim: Aim, rng: random.Random) -> machines_pb2.CallRequest:
+def _machine_call(aim: FuzzTarget, rng: random.Random) -> machines_pb2.CallRequest:
     arguments = rng.choice(("", "[1]", '{"n": 1}', "["))
     return machines_pb2.CallRequest(machine=aim.user, method="add", arguments=arguments, version=1)
 
 
-def _machine_calls(aim: Aim, rng: random.Random) -> machines_pb2.Calls:
+def _machine_calls(aim: FuzzTarget, rng: random.Random) -> machines_pb2.Calls:
     arguments = [_machine_call(aim, rng).arguments for _ in range(rng.randrange(3))]
     return machines_pb2.Calls(machine=aim.user, method="add", arguments=arguments, version=1)
 
 
-def _leader(aim: Aim) -> election_pb2.LeaderKey:
+def _leader(aim: FuzzTarget) -> election_pb2.LeaderKey:
     return election_pb2.LeaderKey(name=aim.key, key=aim.key + b"/1", rev=1, lease=aim.lease)
 
 
-def _permission(aim: Aim) -> auth_pb2.Permission:
+def _permission(aim: FuzzTarget) -> auth_pb2.Permission:
     return auth_pb2.Permission(permType=auth_pb2.Permission.READWRITE, key=aim.key, range_end=aim.end)
 
 
@@ -229,17 +229,17 @@ _PATHS: Final = tuple(sorted(_MAKE))
 _ROUTES: Final = tuple(sorted(ROUTES))
 
 
-def _allowed(path: str, aim: Aim) -> bool:
+def _allowed(path: str, aim: FuzzTarget) -> bool:
     return aim.guarded or path not in _GUARDED_ONLY
 
 
-def every(rng: random.Random, aim: Aim) -> tuple[str, bytes]:
+def every(rng: random.Random, aim: FuzzTarget) -> tuple[str, bytes]:
     """A method's path and a request for it, serialised."""
     path = rng.choice([path for path in _PATHS if _allowed(path, aim)])
     return path, _MAKE[path](aim, rng).SerializeToString()
 
 
-def every_json(rng: random.Random, aim: Aim) -> tuple[str, str]:
+def every_json(rng: random.Random, aim: FuzzTarget) -> tuple[str, str]:
     """A gateway's path without its prefix and a request for it as JSON."""
     route = rng.choice([route for route in _ROUTES if _allowed(ROUTES[route], aim)])
     return route, to_json(_MAKE[ROUTES[route]](aim, rng))

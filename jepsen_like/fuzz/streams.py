@@ -18,7 +18,7 @@ import msgspec
 from .http import http1_stream
 from .http2 import http2_stream
 from .peer import PeerTarget, peer_stream
-from .seed_corpus import PLAIN, Guise
+from .seed_corpus import PLAIN, FuzzIdentity
 
 __all__ = ["ByteStream", "Ending", "Port", "stream_of"]
 
@@ -45,11 +45,11 @@ class ByteStream(msgspec.Struct, frozen=True, kw_only=True):
         return sum(map(len, self.chunks))
 
 
-def _random_bytes(rng: random.Random, guise: Guise) -> tuple[str, bytes]:
+def _random_bytes(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
     return "random", rng.randbytes(rng.choice((0, 1, 8, 24, 300, 5000)))
 
 
-_CLIENT: Final[tuple[tuple[int, Callable[[random.Random, Guise], tuple[str, bytes]]], ...]] = (
+_CLIENT: Final[tuple[tuple[int, Callable[[random.Random, FuzzIdentity], tuple[str, bytes]]], ...]] = (
     (1, _random_bytes), (6, http2_stream), (5, http1_stream),
 )  # fmt: skip
 
@@ -62,7 +62,9 @@ def _chunks(rng: random.Random, data: bytes) -> tuple[bytes, ...]:
     return tuple(data[start:end] for start, end in zip([0, *cuts], [*cuts, len(data)], strict=True))
 
 
-def stream_of(seed: int, number: int, targets: tuple[PeerTarget, ...], guise: Guise = PLAIN) -> ByteStream:
+def stream_of(
+    seed: int, number: int, targets: tuple[PeerTarget, ...], guise: FuzzIdentity = PLAIN
+) -> ByteStream:
     """Make stream ``number`` of a run.
 
     Args:

@@ -23,7 +23,6 @@ from .cbor_seq import read_sequence, write_sequence
 
 __all__ = [
     "FORMAT",
-    "Answer",
     "Comparison",
     "Header",
     "History",
@@ -31,6 +30,7 @@ __all__ = [
     "Operation",
     "Outcome",
     "Request",
+    "Response",
     "Result",
     "Scalar",
     "Term",
@@ -121,7 +121,7 @@ class Txn(_Record, frozen=True, tag="txn"):
     otherwise: tuple[Request, ...] = ()
 
 
-class Answer(_Record, frozen=True, omit_defaults=True, tag="answer"):
+class Response(_Record, frozen=True, omit_defaults=True, tag="answer"):
     """What etcd answered.
 
     ``revision`` is the header's (0 inside a transaction's answers). ``kvs`` are a get's results, or the
@@ -135,7 +135,7 @@ class Answer(_Record, frozen=True, omit_defaults=True, tag="answer"):
     count: int = -1
     more: bool = False
     succeeded: bool | None = None
-    answers: tuple[Answer, ...] = ()
+    answers: tuple[Response, ...] = ()
 
 
 class Term(_Record, frozen=True, tag="term"):
@@ -149,7 +149,7 @@ class Term(_Record, frozen=True, tag="term"):
 
 Scalar: TypeAlias = int | str | Term | None
 Value: TypeAlias = bool | Scalar | tuple[Scalar, ...] | Txn
-Result: TypeAlias = bool | Scalar | tuple[Scalar, ...] | Answer
+Result: TypeAlias = bool | Scalar | tuple[Scalar, ...] | Response
 
 
 class Operation(_Record, frozen=True, omit_defaults=True, tag="op", tag_field="type"):

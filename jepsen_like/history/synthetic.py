@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from .format import Answer, Comparison, Header, History, Kv, Operation, Request, Txn
+from .format import Comparison, Header, History, Kv, Operation, Request, Response, Txn
 
 __all__ = ["LIES", "etcd_history"]
 
@@ -76,12 +76,12 @@ class _Play:
         value = f"v{self.serial}"
         if kind < self.deletes:
             operation = Operation(process, "delete", invoke, key=key)
-            answer = self._delete(key) if applied else Answer()
+            answer = self._delete(key) if applied else Response()
         elif kind < self.deletes + self.txns:
             operation, answer = self._txn(process, invoke, key, value, applied)
         elif kind < 0.55:
             operation = Operation(process, "put", invoke, key=key, value=value)
-            answer = self._put(key, value) if applied else Answer()
+            answer = self._put(key, value) if applied else Response()
         else:
             operation = Operation(process, "get", invoke, key=key)
             answer = self._get(key)
@@ -89,28 +89,28 @@ class _Play:
             return operation
         return msgspec.structs.replace(operation, returned=returned, outcome="ok", result=answer)
 
-    def _put(self, key: str, value: str) -> Answer:
+    def _put(self, key: str, value: str) -> Response:
         self.revision += 1
         self._store(key, value)
-        return Answer(self.revision)
+        return Response(self.revision)
 
     def _store(self, key: str, value: str) -> None:
         old = self.store.get(key)
         create, version = (old.create_revision, old.version + 1) if old else (self.revision, 1)
         self.store[key] = Kv(key, value, create, self.revision, version)
 
-    def _delete(self, key: str) -> Answer:
+    def _delete(self, key: str) -> Response:
         existed = self.store.pop(key, None) is not None
         self.revision += existed
-        return Answer(self.revision, count=int(existed))
+        return Response(self.revision, count=int(existed))
 
-    def _get(self, key: str) -> Answer:
+    def _get(self, key: str) -> Response:
         kv = self.store.get(key)
-        return Answer(self.revision, kvs=(kv,) if kv else (), count=int(kv is not None))
+        return Response(self.revision, kvs=(kv,) if kv else (), count=int(kv is not None))
 
     def _txn(
         self, process: int, invoke: int, key: str, value: str, applied: bool
-    ) -> tuple[Operation, Answer]:
+    ) -> tuple[Operation, Response]:
         old = self.store.get(key)
         expected = (
             old.mod_revision if old and self.draw.random() < 0.7 else self.draw.randrange(self.revision + 1)
@@ -120,13 +120,13 @@ class _Play:
         )
         operation = Operation(process, "txn", invoke, key=key, value=txn)
         if not applied:
-            return operation, Answer()
+            return operation, Response()
         if (old.mod_revision if old else 0) == expected:
             self.revision += 1
             self._store(key, value)
-            return operation, Answer(self.revision, succeeded=True, answers=(Answer(),))
+            return operation, Response(self.revision, succeeded=True, answers=(Response(),))
         part = msgspec.structs.replace(self._get(key), revision=0)
-        return operation, Answer(self.revision, succeeded=False, answers=(part,))
+        return operation, Response(self.revision, succeeded=False, answers=(part,))
 
 
 def _change(history: History, position: int, operation: Operation) -> History:
@@ -135,11 +135,11 @@ def _change(history: History, position: int, operation: Operation) -> History:
     return msgspec.structs.replace(history, operations=tuple(changed))
 
 
-def _reads(history: History) -> list[tuple[int, Operation, Answer]]:
+def _reads(history: History) -> list[tuple[int, Operation, Response]]:
     return [
         (position, operation, operation.result)
         for position, operation in enumerate(history.operations)
-        if operation.f == "get" and isinstance(operation.result, Answer)
+        if operation.f == "get" and isinstance(operation.result, Response)
     ]
 
 
@@ -151,7 +151,7 @@ def _stale_read(history: History, draw: random.Random) -> History | None:
         earlier = [
             o.result.revision
             for o in history.operations
-            if isinstance(o.result, Answer) and o.returned is not None and o.returned < read.invoke
+            if isinstance(o.result, Response) and o.returned is not None and o.returned < read.invoke
         ]
         if earlier and max(earlier) > history.header.start_revision + 1:
             old = msgspec.structs.replace(answer, revision=max(earlier) - 1)
@@ -186,7 +186,7 @@ def _lost_key(history: History, draw: random.Random) -> History | None:
 def _lost_write(history: History, draw: random.Random) -> History | None:
     """A write that was answered and then denied: some later read skips it."""
     for position, operation in enumerate(history.operations):
-        if operation.f == "put" and isinstance(operation.result, Answer):
+        if operation.f == "put" and isinstance(operation.result, Response):
             revision = operation.result.revision
             if any(
                 kv.key == operation.key and kv.mod_revision == revision
@@ -203,7 +203,7 @@ def _same_revision(history: History, draw: random.Random) -> History | None:
     puts = [
         (position, o, o.result)
         for position, o in enumerate(history.operations)
-        if o.f == "put" and isinstance(o.result, Answer)
+        if o.f == "put" and isinstance(o.result, Response)
     ]
     if len(puts) < 2:
         return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .format import Answer, Comparison, Kv, Operation, Request, Txn
+from .format import Comparison, Kv, Operation, Request, Response, Txn
 
 __all__ = ["describe", "draw", "shown"]
 
@@ -40,7 +40,7 @@ def describe(operation: Operation) -> str:
         words.append("-> failed")
     elif operation.outcome == "info":
         words.append("-> unknown")
-    elif isinstance(operation.result, Answer):
+    elif isinstance(operation.result, Response):
         words.append("-> " + _answer(operation.result))
     elif operation.f == "client" and operation.result:  # of a user's own workload, in its own words
         words.append(f"-> {operation.result}")
@@ -66,7 +66,7 @@ def _requests(requests: Sequence[Request]) -> str:
     )
 
 
-def _answer(answer: Answer) -> str:
+def _answer(answer: Response) -> str:
     words = []
     if answer.succeeded is not None:
         words.append("succeeded" if answer.succeeded else "did not hold")

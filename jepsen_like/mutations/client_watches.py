@@ -10,31 +10,31 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from tercet.net.client.observe import Views
-from tercet.net.client.rpc import Client
-from tercet.net.client.rpc.channel import Call, Calls
+from tercet.net.client.observe import Observer
+from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.channel import Call, GrpcChannel
 from tercet.net.client.rpc.watch import Watch
 
 from .mutation import Mutation, replaced
 
 __all__ = ["IGNORES_RESTORE", "NO_PROGRESS"]
 
-_watch = Client.watch
+_watch = RpcClient.watch
 
 
-def _watch_without_progress(self: Client, key: bytes, **options: Any) -> Watch:
+def _watch_without_progress(self: RpcClient, key: bytes, **options: Any) -> Watch:
     return _watch(self, key, **{**options, "track_progress": False})
 
 
 def _no_progress() -> AbstractContextManager[None]:
-    return replaced(Client, "watch", _watch_without_progress)
+    return replaced(RpcClient, "watch", _watch_without_progress)
 
 
 async def _accept_any_revision(self: Watch, call: Call) -> None:
     self._revision_call = None
 
 
-async def _change_across_reconnects(self: Views[Any], revision: int, connection: Calls) -> None:
+async def _change_across_reconnects(self: Observer[Any], revision: int, connection: GrpcChannel) -> None:
     start, end = self._span
     async with self._client.watch(start, range_end=end, start_revision=revision + 1) as watch:
         await watch.receive()
@@ -46,7 +46,7 @@ def _ignores_restore() -> Iterator[None]:
         replaced(Watch, "_check_cluster", lambda *_: None),
         replaced(Watch, "_check_revision", _accept_any_revision),
         replaced(Watch, "_check_replay", lambda *_: None),
-        replaced(Views, "_change", _change_across_reconnects),
+        replaced(Observer, "_change", _change_across_reconnects),
     ):
         yield
 

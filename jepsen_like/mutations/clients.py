@@ -8,18 +8,18 @@ from typing import Any
 
 from tercet.core.raft import Entry, SnapshotMeta, initial_state
 from tercet.core.raft.log import Log
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 
 from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_call = Client.call
+_call = RpcClient.call
 _log = initial_state._log
 
 
 async def _call_again(
-    self: Client,
+    self: RpcClient,
     path: str,
     request: Any,
     read: Callable[[bytes], Any],
@@ -31,7 +31,7 @@ async def _call_again(
 
 
 def _b35() -> AbstractContextManager[None]:
-    return replaced(Client, "call", _call_again)
+    return replaced(RpcClient, "call", _call_again)
 
 
 def _log_up_to_the_snapshot(entries: tuple[Entry, ...], snapshot: SnapshotMeta | None, base_term: int) -> Log:

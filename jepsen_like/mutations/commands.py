@@ -10,7 +10,7 @@ import click
 from ..campaign.progress import echo_json
 from . import MUTATIONS, resolve_mutation
 from .model_search import Row, as_table, hunt
-from .simulator_search import Catch, hunt_simulated
+from .simulator_search import MutationResult, hunt_simulated
 
 __all__ = ["zoo"]
 
@@ -89,7 +89,9 @@ def _show_explored(found: Iterator[Row], as_json: bool) -> bool:
     return any(not (row.found and row.replayed and row.shipped_valid) for row in rows)
 
 
-def _catches(names: tuple[str, ...], seed: int, minutes: float, jobs: int, replays: int) -> Iterator[Catch]:
+def _catches(
+    names: tuple[str, ...], seed: int, minutes: float, jobs: int, replays: int
+) -> Iterator[MutationResult]:
     for name in names:
         click.echo(f"hunting {name} in the simulated world", err=True)
         yield hunt_simulated(
@@ -97,7 +99,7 @@ def _catches(names: tuple[str, ...], seed: int, minutes: float, jobs: int, repla
         )
 
 
-def _show_simulated(found: Iterator[Catch], as_json: bool) -> bool:
+def _show_simulated(found: Iterator[MutationResult], as_json: bool) -> bool:
     """Print the catches; True when one is not as it must be."""
     catches = []
     try:
@@ -114,7 +116,7 @@ def _show_simulated(found: Iterator[Catch], as_json: bool) -> bool:
     return any(not (catch.found and catch.replayed and catch.shipped_valid) for catch in catches)
 
 
-def _catch_table(catches: list[Catch]) -> list[str]:
+def _catch_table(catches: list[MutationResult]) -> list[str]:
     lines = [f"{'bug':<17}{'seeds':>7}{'cpu s':>9}  {'found by':<12}{'faults':>10}  replayed"]
     for catch in catches:
         start = f"{catch.mutation:<17}{catch.seeds_tried:>7}{catch.cpu_seconds:>9.1f}  "

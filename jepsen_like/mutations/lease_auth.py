@@ -10,14 +10,14 @@ from tercet.core.command import Handled
 from tercet.core.lease.commands import LeaseCommands
 from tercet.core.lease.lessor import Lessor
 from tercet.core.wire.proto import internal_pb2 as internal
-from tercet.net.background.lease_expiry import LeaseKeeper
+from tercet.net.background.lease_expiry import LeaseExpirer
 
 from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
 _loaders = AuthStore.loaders
-_follow_role = LeaseKeeper._follow_role
+_follow_role = LeaseExpirer._follow_role
 
 
 def _loaders_but_for_the_switch(self: AuthStore) -> dict[str, Callable[[bytes, bytes], None]]:
@@ -41,7 +41,7 @@ def _expire_for_anybody(self: LeaseCommands, payload: bytes) -> Handled:
     return self._end(internal.LeaseExpire.FromString(payload).ID)
 
 
-def _never_step_down(self: LeaseKeeper) -> None:
+def _never_step_down(self: LeaseExpirer) -> None:
     if self._member.is_leader or not self._term:
         _follow_role(self)
 
@@ -50,7 +50,7 @@ def _never_step_down(self: LeaseKeeper) -> None:
 def _b31() -> Iterator[None]:
     with (
         replaced(LeaseCommands, "_expire", _expire_for_anybody),
-        replaced(LeaseKeeper, "_follow_role", _never_step_down),
+        replaced(LeaseExpirer, "_follow_role", _never_step_down),
     ):
         yield
 

@@ -18,7 +18,7 @@ from tercet.core.raft import (
     replication,
 )
 from tercet.core.raft.log import Log
-from tercet.core.raft.state import Duty
+from tercet.core.raft.state import EffectsBuilder
 from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced
@@ -55,7 +55,7 @@ def _commit_what_leader_says(request: AppendRequest) -> int:
     return request.leader_commit
 
 
-def _acknowledge_at_once(duty: Duty, reply: AppendReply) -> None:
+def _acknowledge_at_once(duty: EffectsBuilder, reply: AppendReply) -> None:
     duty.send += (reply,)
 
 

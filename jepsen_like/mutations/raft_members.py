@@ -25,7 +25,7 @@ from tercet.core.raft import (
     snapshot,
 )
 from tercet.core.raft.quorum import VoteResult, quorum_value
-from tercet.core.raft.state import Duty, Leadership
+from tercet.core.raft.state import EffectsBuilder, Leadership
 from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced, rerouted
@@ -103,7 +103,7 @@ def _b12() -> AbstractContextManager[None]:
     return replaced(election, "may_campaign", _only_incoming_voters)
 
 
-def _any_session(state: RaftState, reply: AppendReply, duty: Duty) -> RaftState:
+def _any_session(state: RaftState, reply: AppendReply, duty: EffectsBuilder) -> RaftState:
     leadership = state.leadership
     for peer in () if leadership is None else leadership.progress:
         if peer.node_id == reply.sender:
@@ -115,7 +115,7 @@ def _b13() -> AbstractContextManager[None]:
     return rerouted(_step._MESSAGES, AppendReply, _any_session)
 
 
-def _believe_commit(state: RaftState, request: HeartbeatRequest, duty: Duty) -> RaftState:
+def _believe_commit(state: RaftState, request: HeartbeatRequest, duty: EffectsBuilder) -> RaftState:
     known = request.leader_commit <= state.log.last_index
     after = _careful_on_heartbeat(
         state, request if known else replace(request, leader_commit=state.commit_index), duty
@@ -127,13 +127,13 @@ def _b14() -> AbstractContextManager[None]:
     return rerouted(_step._MESSAGES, HeartbeatRequest, _believe_commit)
 
 
-def _take_another(state: RaftState, request: SnapshotRequest, duty: Duty) -> RaftState:
+def _take_another(state: RaftState, request: SnapshotRequest, duty: EffectsBuilder) -> RaftState:
     if state.installing is not None:
         state = replace(state, installing=None)
     return _careful_on_snapshot(state, request, duty)
 
 
-def _any_installed(state: RaftState, event: SnapshotInstalled, duty: Duty) -> RaftState:
+def _any_installed(state: RaftState, event: SnapshotInstalled, duty: EffectsBuilder) -> RaftState:
     if state.installing is None:
         raise Corruption(f"a snapshot at {event.index} was loaded that nobody waits for")
     return _careful_installed(state, SnapshotInstalled(state.installing.meta.index), duty)

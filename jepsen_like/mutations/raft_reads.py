@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from msgspec.structs import replace
 
 from tercet.core.raft import Config, RaftState, leader_lease, read_index
-from tercet.core.raft.state import Duty, Leadership, PendingRead
+from tercet.core.raft.state import EffectsBuilder, Leadership, PendingRead
 from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced
@@ -64,7 +64,7 @@ def _b18() -> Iterator[None]:
         yield
 
 
-def _answer_at_once(state: RaftState, asker: int, context: int, duty: Duty) -> RaftState:
+def _answer_at_once(state: RaftState, asker: int, context: int, duty: EffectsBuilder) -> RaftState:
     if not _careful_ready(state):
         return _careful_enter(state, asker, context, duty)
     read_index._answer(state, PendingRead(asker, context, state.commit_index, 0), duty)

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager
 from msgspec.structs import replace
 
 from tercet.core.raft import Message, RaftState, VoteRequest, election
-from tercet.core.raft.state import Duty
+from tercet.core.raft.state import EffectsBuilder
 
 from .mutation import Mutation, replaced
 
@@ -24,7 +24,7 @@ def _unprotected(state: RaftState) -> bool:
     return False
 
 
-def _without_asking(state: RaftState, duty: Duty, *, forced: bool = False) -> RaftState:
+def _without_asking(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> RaftState:
     config = state.config
     state = replace(state, config=replace(config, pre_vote=False, check_quorum=False, read_only_lease=False))
     return replace(_careful_campaign(state, duty, forced=forced), config=config)
@@ -36,7 +36,7 @@ def _b20() -> Iterator[None]:
         yield
 
 
-def _silent(state: RaftState, message: Message, duty: Duty) -> None:
+def _silent(state: RaftState, message: Message, duty: EffectsBuilder) -> None:
     if isinstance(message, VoteRequest):
         _careful_older_term(state, message, duty)
     else:

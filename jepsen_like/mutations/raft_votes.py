@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 
 from tercet.core.raft import RaftState, VoteReply, VoteRequest, election
 from tercet.core.raft.log import Log
-from tercet.core.raft.state import Duty
+from tercet.core.raft.state import EffectsBuilder
 from tercet.sim.model.exhaustive.scope import Scope
 
 from .mutation import Mutation, replaced
@@ -18,7 +18,7 @@ def _vote_for_anybody(state: RaftState, request: VoteRequest) -> bool:
     return True
 
 
-def _answer_vote_at_once(duty: Duty, reply: VoteReply) -> None:
+def _answer_vote_at_once(duty: EffectsBuilder, reply: VoteReply) -> None:
     duty.send += (reply,)
 
 

@@ -14,13 +14,13 @@ from typing import Final
 
 import msgspec
 
-from ..campaign.plan import Outcome, Plan, carry_out
+from ..campaign.plan import Plan, RunResult, run_plan
 from ..campaign.runner import run_campaign, shrink_run
 
-__all__ = ["AIMS", "Aim", "Catch", "hunt_simulated"]
+__all__ = ["AIMS", "MutationResult", "SearchHint", "hunt_simulated"]
 
 
-class Aim(msgspec.Struct, frozen=True):
+class SearchHint(msgspec.Struct, frozen=True):
     """Where to look for a bug, by its description: motifs or other faults, cluster sizes taken in turn, what
     the clients do ("" and 0: as drawn), and who else is there (None: as drawn)."""
 
@@ -34,50 +34,50 @@ class Aim(msgspec.Struct, frozen=True):
 
 
 #: What each bug needs; others get any motif.
-AIMS: Final[Mapping[str, Aim]] = MappingProxyType(
+AIMS: Final[Mapping[str, SearchHint]] = MappingProxyType(
     {
-        "B1": Aim("motifs:split-vote,deposed"),
-        "B2": Aim("motifs:split-vote,falling-in-turn"),
-        "B3": Aim("motifs:lonely-tail,deposed"),
-        "B4": Aim("motifs:deposed,lonely-tail"),
-        "B5": Aim("motifs:lonely-tail"),
-        "B6": Aim("motifs:lonely-tail"),
-        "B8": Aim("motifs:lonely-tail,late-messages"),
-        "B22": Aim("motifs:all-fall", (1,), "register", 100),
-        "B23": Aim("motifs:falling-between,all-fall", (3,), "", 200),
-        "B24": Aim("motifs:trusted-page-cache", (3,), "register", 50, clients=1),
-        "B25": Aim("motifs:locking-up", (3,), "", 200),
-        "B26": Aim("motifs:left-behind", (3,), "watch", 60, 15.0),
-        "B27": Aim("motifs:slow-ears,compacting", (3,), "watch", 100),
-        "B28": Aim("motifs:compacting,slow-ears", (3,), "watch", 100),
-        "B28-starved": Aim("motifs:slow-ears", (3,), "watch", 60),
-        "B29": Aim("motifs:compacting", (3,), "", 100),
-        "B30-receiver": Aim("motifs:two-snapshots", (3,), "mix", 60, 15.0),
-        "B31": Aim("motifs:two-minds,deposed,moved", (3,), "lease"),
-        "B32": Aim("motifs:moved", (3,), "checkpoint", 0, 24.0),
-        "B34": Aim("motifs:falling-between,deposed,slow-ears", (3,), "watch", 100),
-        "B35": Aim("motifs:deposed,falling-between", (3,), "append", 100),
-        "B36": Aim("motifs:all-fall,falling-in-turn", (3,), "append", 100),
-        "B37": Aim("all", (3,), guests=("tokens",)),
-        "B38": Aim("all", (3,), guests=("tokens",)),
-        "B39": Aim("all", (3,), guests=("signed-tokens",)),
-        "B40": Aim("all", (3,), guests=("past",)),
-        "B41": Aim("all", (3,), guests=("past",)),
-        "apply-depends-on-clock": Aim("all", (3,), guests=("machines",)),
-        "set-order-per-member": Aim("all", (3,), guests=("machines",)),
-        "V1": Aim("motifs:moved", (3,), "v2", 60),
-        "V2": Aim("motifs:falling-in-turn", (3,), "v2", 60),
-        "keys-only-lease": Aim("all", (3,), guests=("contests",)),
-        "unreported-loss": Aim("all", (3,), guests=("contests",)),
-        "unwatched-key": Aim("all", (3,), guests=("contests",)),
-        "ack-before-fsync": Aim("motifs:unsynced-majority"),
-        "serve-before-replay": Aim("motifs:all-fall,falling-in-turn", (3,)),
-        "progress-below-start": Aim("motifs:left-behind,slow-ears", (3,), "watch", 100),
+        "B1": SearchHint("motifs:split-vote,deposed"),
+        "B2": SearchHint("motifs:split-vote,falling-in-turn"),
+        "B3": SearchHint("motifs:lonely-tail,deposed"),
+        "B4": SearchHint("motifs:deposed,lonely-tail"),
+        "B5": SearchHint("motifs:lonely-tail"),
+        "B6": SearchHint("motifs:lonely-tail"),
+        "B8": SearchHint("motifs:lonely-tail,late-messages"),
+        "B22": SearchHint("motifs:all-fall", (1,), "register", 100),
+        "B23": SearchHint("motifs:falling-between,all-fall", (3,), "", 200),
+        "B24": SearchHint("motifs:trusted-page-cache", (3,), "register", 50, clients=1),
+        "B25": SearchHint("motifs:locking-up", (3,), "", 200),
+        "B26": SearchHint("motifs:left-behind", (3,), "watch", 60, 15.0),
+        "B27": SearchHint("motifs:slow-ears,compacting", (3,), "watch", 100),
+        "B28": SearchHint("motifs:compacting,slow-ears", (3,), "watch", 100),
+        "B28-starved": SearchHint("motifs:slow-ears", (3,), "watch", 60),
+        "B29": SearchHint("motifs:compacting", (3,), "", 100),
+        "B30-receiver": SearchHint("motifs:two-snapshots", (3,), "mix", 60, 15.0),
+        "B31": SearchHint("motifs:two-minds,deposed,moved", (3,), "lease"),
+        "B32": SearchHint("motifs:moved", (3,), "checkpoint", 0, 24.0),
+        "B34": SearchHint("motifs:falling-between,deposed,slow-ears", (3,), "watch", 100),
+        "B35": SearchHint("motifs:deposed,falling-between", (3,), "append", 100),
+        "B36": SearchHint("motifs:all-fall,falling-in-turn", (3,), "append", 100),
+        "B37": SearchHint("all", (3,), guests=("tokens",)),
+        "B38": SearchHint("all", (3,), guests=("tokens",)),
+        "B39": SearchHint("all", (3,), guests=("signed-tokens",)),
+        "B40": SearchHint("all", (3,), guests=("past",)),
+        "B41": SearchHint("all", (3,), guests=("past",)),
+        "apply-depends-on-clock": SearchHint("all", (3,), guests=("machines",)),
+        "set-order-per-member": SearchHint("all", (3,), guests=("machines",)),
+        "V1": SearchHint("motifs:moved", (3,), "v2", 60),
+        "V2": SearchHint("motifs:falling-in-turn", (3,), "v2", 60),
+        "keys-only-lease": SearchHint("all", (3,), guests=("contests",)),
+        "unreported-loss": SearchHint("all", (3,), guests=("contests",)),
+        "unwatched-key": SearchHint("all", (3,), guests=("contests",)),
+        "ack-before-fsync": SearchHint("motifs:unsynced-majority"),
+        "serve-before-replay": SearchHint("motifs:all-fall,falling-in-turn", (3,)),
+        "progress-below-start": SearchHint("motifs:left-behind,slow-ears", (3,), "watch", 100),
     }
 )
 
 
-class Catch(msgspec.Struct, frozen=True, kw_only=True):
+class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
     """What became of one planted bug. ``faults`` counts those of the schedule that found it."""
 
     mutation: str
@@ -106,7 +106,7 @@ def hunt_simulated(
     shrink_runs: int = 80,
     seconds: float | None = None,
     replays: int = 1,
-) -> Catch:
+) -> MutationResult:
     """Hunt one planted bug for so many seeds and minutes at most, in runs of ``seconds`` (None: its aim's).
 
     What was found is shrunk, and the short plan carried out ``replays`` >= 1 times more.
@@ -114,7 +114,7 @@ def hunt_simulated(
     """
     started = time.monotonic()
     tried, used = 0, 0.0
-    found: Outcome | None = None
+    found: RunResult | None = None
     outcomes = run_campaign(_plans(mutation, first_seed, seeds, seconds), jobs=jobs)
     for outcome in outcomes:
         tried += 1
@@ -127,12 +127,12 @@ def hunt_simulated(
     outcomes.close()
     spent = round(time.monotonic() - started, 1)
     if found is None:
-        return Catch(
+        return MutationResult(
             mutation=mutation, found=False, seeds_tried=tried, seconds=spent, cpu_seconds=round(used, 1)
         )
     shrunk, last = shrink_run(found.plan, runs=shrink_runs)
-    again = [carry_out(shrunk.plan)[0] for _ in range(replays)]
-    return Catch(
+    again = [run_plan(shrunk.plan)[0] for _ in range(replays)]
+    return MutationResult(
         mutation=mutation,
         found=True,
         seeds_tried=tried,
@@ -152,12 +152,12 @@ def hunt_simulated(
 
 def _shipped_stands(plan: Plan) -> bool:
     """Whether it is the planted bug that fails, and not what it was planted in."""
-    outcome, _ = carry_out(msgspec.structs.replace(plan, mutation=""))
+    outcome, _ = run_plan(msgspec.structs.replace(plan, mutation=""))
     return outcome.verdict == "valid"
 
 
 def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) -> Iterator[Plan]:
-    aim = AIMS.get(mutation, Aim())
+    aim = AIMS.get(mutation, SearchHint())
     for seed in range(first_seed, first_seed + seeds):
         yield Plan(
             seed=seed,

@@ -17,7 +17,7 @@ from tercet.core.wal import Tail
 from tercet.net.node.core_loop import CoreLoop
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.server.startup_gate import StartupGate
-from tercet.net.storage.committer import Keeper, KeptNode
+from tercet.net.storage.committer import CommitSource, Committer
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Backend, Change, Probe
 
@@ -26,8 +26,8 @@ from .mutation import Mutation, replaced
 __all__ = ["MUTATIONS"]
 
 _gather = CoreLoop._gather
-_attach = Keeper.attach
-_next_meta = Keeper._next_meta
+_attach = Committer.attach
+_next_meta = Committer._next_meta
 _begin = SnapshotReceiver._begin
 
 
@@ -59,13 +59,13 @@ class _TwoCommits:
         await self._backend.commit([row for row in rows if row[0] != META_BUCKET])
 
 
-def _attach_to_two(self: Keeper, node: KeptNode) -> None:
+def _attach_to_two(self: Committer, node: CommitSource) -> None:
     self.backend = _TwoCommits(self.backend, self._world.probe)
     _attach(self, node)
 
 
 def _b23() -> AbstractContextManager[None]:
-    return replaced(Keeper, "attach", _attach_to_two)
+    return replaced(Committer, "attach", _attach_to_two)
 
 
 async def _resume_trusting(self: Storage, tail: Tail) -> None:
@@ -80,7 +80,7 @@ def _b24() -> AbstractContextManager[None]:
     return replaced(Storage, "_resume", _resume_trusting)
 
 
-def _meta_of_the_finished(self: Keeper, machine: Machine, state: RaftState) -> Meta:
+def _meta_of_the_finished(self: Committer, machine: Machine, state: RaftState) -> Meta:
     meta = _next_meta(self, machine, state)
     if machine.scrubbing:
         return msgspec.structs.replace(meta, compacted=self.meta.compacted)
@@ -88,7 +88,7 @@ def _meta_of_the_finished(self: Keeper, machine: Machine, state: RaftState) -> M
 
 
 def _b29() -> AbstractContextManager[None]:
-    return replaced(Keeper, "_next_meta", _meta_of_the_finished)
+    return replaced(Committer, "_next_meta", _meta_of_the_finished)
 
 
 async def _begin_at_any_time(self: SnapshotReceiver, *arguments: Any) -> Any:

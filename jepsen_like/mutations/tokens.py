@@ -8,19 +8,19 @@ from contextlib import AbstractContextManager, contextmanager
 from tercet.core.auth.tokens import SimpleTokens, digest_of
 from tercet.core.auth.values import Identity
 from tercet.net.auth.jwt import JwtTokens
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 
 from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
 
-def _never_lacks_token(self: Client, refusal: str) -> bool:
+def _never_lacks_token(self: RpcClient, refusal: str) -> bool:
     return False
 
 
 def _b37() -> AbstractContextManager[None]:
-    return replaced(Client, "lacks_token", _never_lacks_token)
+    return replaced(RpcClient, "lacks_token", _never_lacks_token)
 
 
 def _use_for_good(self: SimpleTokens, letters: str, index: int, now: float) -> str | None:

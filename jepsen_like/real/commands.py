@@ -14,7 +14,7 @@ import trio
 
 from ..checkers.verdict import EXIT_CODES
 from .load import Report
-from .processes import FleetFailed
+from .processes import ClusterFailed
 from .scenarios import catch_up, grow, move_leaders, replace
 
 __all__ = ["real", "told"]
@@ -85,7 +85,7 @@ def real(
         with tempfile.TemporaryDirectory(prefix="tercet-real-") as folder:
             try:
                 report = trio.run(_play, scene, Path(folder), seconds, megabytes, largest, etcdctl)
-            except FleetFailed as problem:
+            except ClusterFailed as problem:
                 sys.stderr.write(f"{scene}: {problem}\n")
                 worst = max(worst, EXIT_CODES["unknown"])
                 continue

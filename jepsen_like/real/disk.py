@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from .processes import Fleet
+from .processes import ProcessCluster
 
 __all__ = ["DAMAGES", "ProcessDisk"]
 
@@ -20,7 +20,7 @@ DAMAGES: Final = ("rot", "cut-tail")
 class ProcessDisk:
     """The data directory of one member of a fleet."""
 
-    def __init__(self, fleet: Fleet, name: str) -> None:
+    def __init__(self, fleet: ProcessCluster, name: str) -> None:
         self._fleet, self._name = fleet, name
         self._capacity: int | None = None
         self.failed = False  # since the last start it may have stopped its member

@@ -18,7 +18,7 @@ import trio
 
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client, Compare, Delete, Get, open_client
+from tercet.net.client.rpc import Compare, Delete, Get, RpcClient, open_client
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.config import MemberConfig
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
@@ -26,7 +26,7 @@ from tercet.net.real.world import real_world
 from tercet.sim.engine.seeds import stream
 from tercet.sim.run import Result
 
-from ..campaign.plan import Outcome, Plan, Record, conclude, workload_for, written_out
+from ..campaign.plan import Plan, Record, RunResult, conclude, workload_for, written_out
 from ..campaign.store import save_run
 from ..workloads.kv import PROFILES
 from .load import RealSetting
@@ -62,7 +62,7 @@ def require_observable(plan: Plan) -> None:
         raise ValueError(f"--workload {plan.profile}: with --endpoints need {', '.join(_NAMED)}, or a file")
 
 
-def run_observing(plans: Iterable[Plan], folder: Path) -> Generator[Outcome, None, None]:
+def run_observing(plans: Iterable[Plan], folder: Path) -> Generator[RunResult, None, None]:
     """Carry out plans one after the other on ``plan.endpoints``; those that are not valid are kept."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "campaign.jsonl").open("wb") as lines:
@@ -87,7 +87,7 @@ def _peaceful(plan: Plan) -> Plan:
     )
 
 
-async def _observe(plan: Plan) -> tuple[Outcome, Record]:
+async def _observe(plan: Plan) -> tuple[RunResult, Record]:
     workload, problems = workload_for(plan), list[str]()
     began, used = time.monotonic_ns(), time.process_time()
     prefix = f"tercet/{secrets.token_hex(8)}/".encode()
@@ -125,7 +125,7 @@ async def _observe(plan: Plan) -> tuple[Outcome, Record]:
     return msgspec.structs.replace(outcome, version=version), record
 
 
-async def _remove(client: Client, prefix: bytes) -> None:
+async def _remove(client: RpcClient, prefix: bytes) -> None:
     """Delete all keys behind a prefix; one by one, as Kubernetes does, where that is the only way."""
     end = prefix_end(prefix)
     try:
@@ -145,7 +145,7 @@ async def _own_proxy(nursery: trio.Nursery, url: str, prefix: bytes) -> str:
     return f"http://{running.address}"
 
 
-async def _differences(client: Client, endpoints: tuple[str, ...]) -> list[str]:
+async def _differences(client: RpcClient, endpoints: tuple[str, ...]) -> list[str]:
     """Whether members that have compacted equally far hold different keys at one revision."""
     found: dict[str, tuple[int, int]] = {}
     for _ in range(_COMPARISONS):

@@ -12,17 +12,17 @@ from typing import Any, Final, cast
 import trio
 
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.fault_atlas import Ward
+from tercet.sim.faults.fault_atlas import FaultAtlas
 
 from .world import Members, Processes
 
-__all__ = ["ProcessWard"]
+__all__ = ["ProcessFaultAtlas"]
 
 _LOOK_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.05
 
 
-class ProcessWard(Ward):
+class ProcessFaultAtlas(FaultAtlas):
     """Takes members of one fleet in."""
 
     def __init__(self, world: Processes, members: Members) -> None:

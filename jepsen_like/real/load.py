@@ -15,20 +15,20 @@ from typing import Any, cast
 import msgspec
 import trio
 
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.real.world import real_world
 from tercet.net.telemetry.latencies import PERCENTILES, Latencies
 from tercet.net.world import World
 
 from ..checkers.dispatch import check_history
 from ..checkers.verdict import Limits, Verdict
-from ..history.format import Answer, History, Operation
-from ..workloads.kv import Profile, Workload
-from .processes import Fleet
+from ..history.format import History, Operation, Response
+from ..workloads.kv import Workload, WorkloadSpec
+from .processes import ProcessCluster
 
 __all__ = ["Load", "RealSetting", "Report"]
 
-_PROFILE = Profile(
+_PROFILE = WorkloadSpec(
     weights={"put": 40, "get": 25, "delete": 5, "cas": 10, "swap": 10, "range": 5},
     pause_ms=10, watchers=1, request_seconds=5.0,
 )  # fmt: skip
@@ -51,7 +51,7 @@ class Report(msgspec.Struct, kw_only=True):
 
 
 class RealSetting:
-    """What ``sim.run.Setting`` is to a simulated client; its time counts from ``began_ns``."""
+    """What ``sim.run.ClientContext`` is to a simulated client; its time counts from ``began_ns``."""
 
     patience = 5.0  # others may use the machine, too
 
@@ -89,7 +89,7 @@ class RealSetting:
         endpoint: int | None = None,
         request_timeout: float = 5.0,
         login: tuple[str, str] | None = None,
-    ) -> Client:
+    ) -> RpcClient:
         known = self._urls()
         first = (self.number if endpoint is None else endpoint) % len(known)
         urls = (*known[first:], *known[:first]) if endpoint is None else (known[first],)
@@ -99,7 +99,7 @@ class RealSetting:
 class Load:
     """Some clients of a fleet; an asynchronous context manager within which they run."""
 
-    def __init__(self, fleet: Fleet, clients: int = 8) -> None:
+    def __init__(self, fleet: ProcessCluster, clients: int = 8) -> None:
         self._fleet = fleet
         self._clients = clients
         self._workload = Workload(0, _PROFILE)
@@ -107,12 +107,12 @@ class Load:
         self._started = 0.0
         self._began_ns = 0
 
-    async def put_bulk(self, client: Client, process: int, key: str, data: bytes) -> None:
+    async def put_bulk(self, client: RpcClient, process: int, key: str, data: bytes) -> None:
         """Put something large that nobody reads; the record has the key alone."""
 
-        async def action() -> Answer:
+        async def action() -> Response:
             found = await client.put(key.encode(), data)
-            return Answer(found.header.revision)
+            return Response(found.header.revision)
 
         asked = Operation(process, "put", 0, key=key, value=key)
         await self._workload.recorder.call(asked, action, time.monotonic_ns)

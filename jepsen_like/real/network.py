@@ -18,9 +18,9 @@ import trio
 from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello
 from tercet.sim.world.link import Link
 
-from .tcp_relay import Line, Relay
+from .tcp_relay import Relay, RelayConnection
 
-__all__ = ["CLIENTS", "Machine", "Time", "Wires"]
+__all__ = ["CLIENTS", "Machine", "ProxyNetwork", "Time"]
 
 CLIENTS: Final = "clients"
 _POLL_SECONDS: Final = 0.01  # of what waits at a cut
@@ -67,7 +67,7 @@ class Machine:
         """No crash waits for its moment here."""
 
 
-class Wires:
+class ProxyNetwork:
     """All links, and the relays that obey them.
 
     Args:
@@ -136,7 +136,7 @@ class Wires:
             line.halve(client=judge.source == one.name)
         return len(found)
 
-    def _between(self, one: Machine, other: Machine) -> list[tuple[_Judge, Line]]:
+    def _between(self, one: Machine, other: Machine) -> list[tuple[_Judge, RelayConnection]]:
         lines = [line for relay in self._relays for line in relay.lines]
         judged = [(line.passage, line) for line in lines if isinstance(line.passage, _Judge)]
         return [
@@ -147,7 +147,7 @@ class Wires:
 class _Judge:
     """Lets the pieces of one connection pass when its links do; a ``Passage``."""
 
-    def __init__(self, wires: Wires, target: Machine, sender: Callable[[bytes], str]) -> None:
+    def __init__(self, wires: ProxyNetwork, target: Machine, sender: Callable[[bytes], str]) -> None:
         self.source = ""  # not known before it has said so
         self.target = target
         self._wires, self._sender = wires, sender

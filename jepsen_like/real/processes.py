@@ -17,7 +17,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.faults.operator import LOGIN, logged_in
@@ -25,7 +25,7 @@ from tercet.sim.faults.operator import LOGIN, logged_in
 from ..workloads.kv import PROFILES, is_limited
 from .port_reservation import HOST, held_ports
 
-__all__ = ["TOKEN", "Fleet", "FleetFailed", "NeverStarted", "require_whole_api"]
+__all__ = ["TOKEN", "ClusterFailed", "NeverStarted", "ProcessCluster", "require_whole_api"]
 
 #: Names the cluster; the ids of its members depend on it.
 TOKEN = "real"
@@ -36,15 +36,15 @@ _DIFFER_SECONDS = 5.0  # members that stand still so long at one revision will n
 _PATIENCE = 90.0
 
 
-class FleetFailed(RuntimeError):
+class ClusterFailed(RuntimeError):
     """A member did not do what was expected in time."""
 
 
-class NeverStarted(FleetFailed):
+class NeverStarted(ClusterFailed):
     """Members did not serve even before anything was done to them: the program, or its flags, are wrong."""
 
 
-async def require_whole_api(client: Client, profile: str, prefix: bytes = b"") -> None:
+async def require_whole_api(client: RpcClient, profile: str, prefix: bytes = b"") -> None:
     """``NeverStarted`` when a server lacks what the workload needs; a file of your own must know itself.
 
     ``prefix``: of keys that nobody else has.
@@ -65,7 +65,7 @@ class _Line(msgspec.Struct):
     msg: str = ""
 
 
-class Fleet:
+class ProcessCluster:
     """Up to ``size`` members, n1, n2, ...; ports are chosen at once, processes start when they are wanted.
 
     A context manager: nothing is left running.
@@ -93,7 +93,7 @@ class Fleet:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._rosters: dict[str, tuple[Sequence[str], bool]] = {}  # as members were started first
 
-    def __enter__(self) -> Fleet:
+    def __enter__(self) -> ProcessCluster:
         self.folder.mkdir(parents=True, exist_ok=True)
         return self
 
@@ -173,7 +173,7 @@ class Fleet:
                 await trio.sleep(_POLL_SECONDS)
         status = process.poll()
         if status is None:
-            raise FleetFailed(f"{name} has not ended within {seconds} s")
+            raise ClusterFailed(f"{name} has not ended within {seconds} s")
         return status
 
     async def healthy(self, name: str, seconds: float = _PATIENCE) -> None:
@@ -190,9 +190,9 @@ class Fleet:
                 if self._processes[name].poll() is not None:
                     break
                 await trio.sleep(_POLL_SECONDS)
-        raise FleetFailed(f"{name} does not serve: {reason}\n{self.tail(name)}")
+        raise ClusterFailed(f"{name} does not serve: {reason}\n{self.tail(name)}")
 
-    def client(self, name: str = "", request_timeout: float = 5.0) -> Client:
+    def client(self, name: str = "", request_timeout: float = 5.0) -> RpcClient:
         """A client of one member, or of all, for ``async with``."""
         urls = (self.url(name),) if name else self.urls
         return open_client(self.world, urls, request_timeout=request_timeout, login=LOGIN)
@@ -210,7 +210,7 @@ class Fleet:
                     if status.leader == status.header.member_id:
                         return name
                 await trio.sleep(_POLL_SECONDS)
-        raise FleetFailed(f"no leader within {_PATIENCE:.0f} s")
+        raise ClusterFailed(f"no leader within {_PATIENCE:.0f} s")
 
     def running(self) -> list[str]:
         """Who runs, in the order of the names."""
@@ -244,7 +244,7 @@ class Fleet:
                         break
                 await trio.sleep(0.1)
         found = ", ".join(f"{name} revision {at} hash {value:08x}" for name, (at, value) in answers.items())
-        raise FleetFailed(f"data differ: {found or 'no member answers'}")
+        raise ClusterFailed(f"data differ: {found or 'no member answers'}")
 
     async def _hash(self, name: str) -> tuple[int, int]:
         async with self.client(name) as client:

@@ -20,24 +20,24 @@ import trio
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule, draw_schedule, kinds_named
-from tercet.sim.faults.nemesis import Chaos
+from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import Operator
 from tercet.sim.run import Result
 
-from ..campaign.plan import Outcome, Plan, Record, conclude, workload_for, written_out
+from ..campaign.plan import Plan, Record, RunResult, conclude, workload_for, written_out
 from ..campaign.store import save_run
 from ..workloads.features.registry import GUESTS, faults_for
 from ..workloads.kv import Workload, is_limited
-from ..workloads.user import OwnWorkload
+from ..workloads.user import UserWorkload
 from .disk import DAMAGES
-from .fault_atlas import ProcessWard
+from .fault_atlas import ProcessFaultAtlas
 from .flags import draw_flags, entries_kept, flags_of_fields, words_of
 from .load import RealSetting
 from .logs import lines_of
-from .processes import Fleet, FleetFailed, NeverStarted, require_whole_api
+from .processes import ClusterFailed, NeverStarted, ProcessCluster, require_whole_api
 from .world import Members, Processes
 
-__all__ = ["POSSIBLE", "Kept", "carry_out_for_real", "program_named", "require_possible", "run_against"]
+__all__ = ["POSSIBLE", "RealRun", "carry_out_for_real", "program_named", "require_possible", "run_against"]
 
 #: Kinds of ``sim.faults.catalog.KINDS`` that one machine can do to processes; docs/faults.md says why not
 #: the others.
@@ -59,10 +59,10 @@ _SETTLE_SECONDS: Final = 90.0  # for the operator to put right what it has chang
 _POLL_SECONDS: Final = 0.1
 
 
-class Kept(NamedTuple):
+class RealRun(NamedTuple):
     """One run; ``logs``: what each member has written."""
 
-    outcome: Outcome
+    outcome: RunResult
     record: Record
     logs: dict[str, bytes]
 
@@ -96,7 +96,7 @@ def require_possible(plan: Plan) -> None:
 
 def run_against(
     plans: Iterable[Plan], folder: Path, tell: Callable[[str], None] = _silent
-) -> Generator[Outcome, None, None]:
+) -> Generator[RunResult, None, None]:
     """Carry out plans one after the other; all that are not valid are kept in ``folder``.
 
     ``tell`` hears what is done at the moment, in a few words.
@@ -168,19 +168,21 @@ def _knows(program: Sequence[str], options: Mapping[str, object]) -> bool:
     return len(flags_of_fields(options, program)) == len(options)
 
 
-def _flags(plan: Plan, workload: Workload | OwnWorkload) -> tuple[str, ...]:
+def _flags(plan: Plan, workload: Workload | UserWorkload) -> tuple[str, ...]:
     """What is small, and what those who are there need."""
     return (*words_of(plan.sizes or {}), *flags_of_fields(workload.options, program_named(plan.against)))
 
 
-def carry_out_for_real(plan: Plan, tell: Callable[[str], None] = _silent) -> Kept:
+def carry_out_for_real(plan: Plan, tell: Callable[[str], None] = _silent) -> RealRun:
     """Run and judge a plan that is written out; ``NeverStarted`` when there is nothing to judge."""
     workload = workload_for(plan)
     started, used = time.monotonic(), time.process_time()
     run = _Run(plan, workload, tell)
     with (
         tempfile.TemporaryDirectory(prefix="tercet-") as folder,
-        Fleet(Path(folder), plan.nodes, _flags(plan, workload), program_named(plan.against)) as fleet,
+        ProcessCluster(
+            Path(folder), plan.nodes, _flags(plan, workload), program_named(plan.against)
+        ) as fleet,
     ):
         trio.run(run.main, fleet)
         if run.never_started is not None:
@@ -205,32 +207,32 @@ def carry_out_for_real(plan: Plan, tell: Callable[[str], None] = _silent) -> Kep
     )
     tell("the answers are checked")
     outcome, record = conclude(plan, workload, result)
-    return Kept(msgspec.structs.replace(outcome, version=run.members.version), record, logs)
+    return RealRun(msgspec.structs.replace(outcome, version=run.members.version), record, logs)
 
 
 class _Run:
     """One run: the phases of ``sim.run``, in real time."""
 
-    chaos: Chaos
+    chaos: Nemesis
     operator: Operator
     world: Processes
     members: Members
 
-    def __init__(self, plan: Plan, workload: Workload | OwnWorkload, tell: Callable[[str], None]) -> None:
+    def __init__(self, plan: Plan, workload: Workload | UserWorkload, tell: Callable[[str], None]) -> None:
         self.plan, self.workload, self.tell = plan, workload, tell
         self.problems: list[str] = []
         self.never_started: NeverStarted | None = None
         self.began = 0  # ns since 1970: the run's zero
 
-    async def main(self, fleet: Fleet) -> None:
+    async def main(self, fleet: ProcessCluster) -> None:
         """Let clients work while faults happen, then mend everything, and judge what is left."""
         async with trio.open_nursery() as nursery:
             self.world = world = Processes(fleet, nursery, self.plan.seed)
             self.members = members = Members(world, nursery, entries_kept(self.plan.sizes or {}))
             # Both use of their worlds what processes have, too, for the kinds in POSSIBLE.
             self.operator = Operator(cast(Any, world), cast(Any, members))
-            self.operator.ward = ProcessWard(world, members)
-            self.chaos = Chaos(
+            self.operator.ward = ProcessFaultAtlas(world, members)
+            self.chaos = Nemesis(
                 cast(Any, world), members.names, members.leader, self.operator, members.left_behind
             )
             try:
@@ -241,12 +243,12 @@ class _Run:
                 await self._judge(fleet)
             except NeverStarted as error:
                 self.never_started = error
-            except FleetFailed as error:
+            except ClusterFailed as error:
                 self._note(error)
             self._judge_ends()
             nursery.cancel_scope.cancel()
 
-    async def _get_acquainted(self, fleet: Fleet) -> None:
+    async def _get_acquainted(self, fleet: ProcessCluster) -> None:
         """See what the server can do; one that has only a part of the API may also write keys of its own."""
         async with fleet.client() as client:
             await require_whole_api(client, self.plan.profile)
@@ -272,17 +274,17 @@ class _Run:
             stop.set()
             clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
 
-    async def _judge(self, fleet: Fleet) -> None:
+    async def _judge(self, fleet: ProcessCluster) -> None:
         """All members serve, hold the same, and have what was acknowledged."""
         self.tell("members must agree")
         try:
             await fleet.agree(self.members.names)
-        except FleetFailed as error:
+        except ClusterFailed as error:
             self._note(error, first=True)  # it may be why others found something, too
         for name in self.members.names:
             await fleet.healthy(name)
 
-    def _note(self, error: FleetFailed, first: bool = False) -> None:
+    def _note(self, error: ClusterFailed, first: bool = False) -> None:
         """Its first line: members' logs are kept beside the run."""
         self.problems.insert(0 if first else len(self.problems), str(error).partition("\n")[0])
 

@@ -14,7 +14,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from .load import Load, Report
 from .port_reservation import HOST
-from .processes import Fleet, FleetFailed
+from .processes import ClusterFailed, ProcessCluster
 from .tcp_relay import Passage, Relay
 
 __all__ = ["catch_up", "grow", "move_leaders", "replace"]
@@ -34,7 +34,7 @@ async def grow(folder: Path, *, largest: int = 5, etcdctl: str = "etcdctl") -> R
     Raises:
         FleetFailed: a member did not start, catch up, or stop when it was removed.
     """
-    with Fleet(folder, largest) as fleet:
+    with ProcessCluster(folder, largest) as fleet:
         names = fleet.names
         fleet.start(names[0], names[:1])
         await fleet.healthy(names[0])
@@ -65,7 +65,7 @@ async def move_leaders(
         wanted: So many moves instead, however long they take.
     """
     moves, longest = 0, 0.0
-    with Fleet(folder, 3) as fleet:
+    with ProcessCluster(folder, 3) as fleet:
         await _start_all(fleet)
         load = Load(fleet)
         async with load:
@@ -92,7 +92,7 @@ async def replace(folder: Path, *, etcdctl: str = "etcdctl") -> Report:
         FleetFailed: a member did not start or catch up, or a change was refused for good.
     """
     numbers: dict[str, float] = {}
-    with Fleet(folder, 3) as fleet:
+    with ProcessCluster(folder, 3) as fleet:
         await _start_all(fleet)
         load = Load(fleet)
         async with load:
@@ -112,7 +112,7 @@ async def replace(folder: Path, *, etcdctl: str = "etcdctl") -> Report:
         return load.report("replace", numbers)
 
 
-async def _replace(fleet: Fleet, etcdctl: str, dead: str) -> int:
+async def _replace(fleet: ProcessCluster, etcdctl: str, dead: str) -> int:
     """Kill a member, and have a voter in its place that knows nothing of it; how often it came too early."""
     old_id = await _member_id(fleet, dead)
     fleet.kill(dead)
@@ -125,7 +125,7 @@ async def _replace(fleet: Fleet, etcdctl: str, dead: str) -> int:
     fleet.start(dead, fleet.names, existing=True)
     new_id = await _learner_id(fleet)
     if new_id == old_id:
-        raise FleetFailed(f"{dead} was to have a new id, and has {old_id} again")
+        raise ClusterFailed(f"{dead} was to have a new id, and has {old_id} again")
     refused = await _etcdctl(fleet, etcdctl, "member", "promote", new_id, later=_NOT_YET)
     await fleet.healthy(dead)
     return refused
@@ -135,7 +135,7 @@ async def catch_up(folder: Path, *, megabytes: int = 100, cut: bool = True) -> R
     """A follower is away while so much is written that it needs a snapshot, which is cut in the middle."""
     numbers: dict[str, float] = {}
     flags = _SMALL_SCENE if megabytes < 64 else ()
-    with Fleet(folder, 3, flags) as fleet:
+    with ProcessCluster(folder, 3, flags) as fleet:
         away = fleet.names[2]
         load = Load(fleet)
         async with trio.open_nursery() as nursery:
@@ -179,7 +179,7 @@ async def catch_up(folder: Path, *, megabytes: int = 100, cut: bool = True) -> R
     return load.report("catch-up", numbers)
 
 
-async def _watch_memory(fleet: Fleet, peaks: dict[str, int]) -> None:
+async def _watch_memory(fleet: ProcessCluster, peaks: dict[str, int]) -> None:
     """Note the most memory that each member has had, until cancelled."""
     while True:
         for name in fleet.running():
@@ -191,14 +191,14 @@ def _megabytes(size: int) -> float:
     return round(size / 1e6, 1)
 
 
-async def _start_all(fleet: Fleet) -> None:
+async def _start_all(fleet: ProcessCluster) -> None:
     for name in fleet.names:
         fleet.start(name, fleet.names)
     for name in fleet.names:
         await fleet.healthy(name)
 
 
-async def _fill(fleet: Fleet, load: Load, megabytes: int) -> None:
+async def _fill(fleet: ProcessCluster, load: Load, megabytes: int) -> None:
     """Write that much, in values of 50 kB of which no two are alike."""
     async with fleet.client(await fleet.leader()) as client, trio.open_nursery() as nursery:
 
@@ -211,19 +211,19 @@ async def _fill(fleet: Fleet, load: Load, megabytes: int) -> None:
             nursery.start_soon(write, part)
 
 
-async def _member_id(fleet: Fleet, name: str) -> str:
+async def _member_id(fleet: ProcessCluster, name: str) -> str:
     async with fleet.client() as client:
         members = await client.members(linearizable=True)
     return next(f"{member.id:x}" for member in members if member.name == name)
 
 
-async def _learner_id(fleet: Fleet) -> str:
+async def _learner_id(fleet: ProcessCluster) -> str:
     async with fleet.client(await fleet.leader()) as client:  # the learner itself would refuse
         members = await client.members(linearizable=True)
     return next(f"{member.id:x}" for member in members if member.is_learner)
 
 
-async def _move(fleet: Fleet, leader: str, target: str, seconds: float = 30.0) -> None:
+async def _move(fleet: ProcessCluster, leader: str, target: str, seconds: float = 30.0) -> None:
     """Hand over; a transfer that the leader gave up, because the target was late, is asked for again."""
     wanted = int(await _member_id(fleet, target), 16)
     path, answer = "/etcdserverpb.Maintenance/MoveLeader", rpc.MoveLeaderResponse.FromString
@@ -237,18 +237,18 @@ async def _move(fleet: Fleet, leader: str, target: str, seconds: float = 30.0) -
             if await fleet.leader() != leader:
                 return
             if time.monotonic() > end:
-                raise FleetFailed(f"leadership did not move from {leader} to {target}: {error}") from error
+                raise ClusterFailed(f"leadership did not move from {leader} to {target}: {error}") from error
 
 
 async def _etcdctl(
-    fleet: Fleet, program: str, *arguments: str, later: tuple[str, ...] = (), seconds: float = 30.0
+    fleet: ProcessCluster, program: str, *arguments: str, later: tuple[str, ...] = (), seconds: float = 30.0
 ) -> int:
     """Run etcdctl against whoever runs; how often it was refused before.
 
     While the cluster does not count as healthy, or for a reason in ``later``, try again.
     """
     if shutil.which(program) is None:
-        raise FleetFailed(f"{program} is not installed")
+        raise ClusterFailed(f"{program} is not installed")
     endpoints = ",".join(f"{HOST}:{fleet.client_ports[name]}" for name in fleet.running())
     argv = [program, "--endpoints", endpoints, *_PATIENT, *arguments]
     end = time.monotonic() + seconds
@@ -261,7 +261,7 @@ async def _etcdctl(
             return refused
         said = run.stderr.decode()
         if not any(reason in said for reason in (_STRICT, *later)) or time.monotonic() > end:
-            raise FleetFailed(f"{subprocess.list2cmdline(argv)}: {said}")
+            raise ClusterFailed(f"{subprocess.list2cmdline(argv)}: {said}")
         refused += 1
         await trio.sleep(0.1 if later else 0.5)
 

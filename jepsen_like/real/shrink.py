@@ -11,11 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from ..campaign.plan import Outcome, Plan
+from ..campaign.plan import Plan, RunResult
 from ..campaign.shrink import shrink_plan
 from ..campaign.store import save_run
 from .processes import NeverStarted
-from .runner import Kept, carry_out_for_real
+from .runner import RealRun, carry_out_for_real
 
 __all__ = ["TRIES", "shrink_for_real"]
 
@@ -26,13 +26,13 @@ _DIFFER: Final = "data differ"
 
 def shrink_for_real(
     plan: Plan,
-    found: Outcome,
+    found: RunResult,
     target: Path,
     *,
     seconds: float,
     tell: Callable[[str], None],
-    carry_out: Callable[[Plan], Kept] = carry_out_for_real,
-) -> Kept | None:
+    carry_out: Callable[[Plan], RealRun] = carry_out_for_real,
+) -> RealRun | None:
     """Shrink for about ``seconds``, or until Ctrl-C; keep the smallest run that failed alike in ``target``.
 
     ``tell`` hears what came of each smaller plan.
@@ -40,7 +40,7 @@ def shrink_for_real(
     Returns:
         That run; None when the failure never came again.
     """
-    end, best = time.monotonic() + seconds, list[Kept]()
+    end, best = time.monotonic() + seconds, list[RealRun]()
 
     def fails(candidate: Plan) -> bool:
         for _ in range(TRIES):
@@ -75,7 +75,7 @@ def _size(plan: Plan) -> str:
     return f"{faults} in {plan.seconds:g} s, {plan.clients} clients, {len(plan.sizes or ())} flags"
 
 
-def _alike(one: Outcome, other: Outcome) -> bool:
+def _alike(one: RunResult, other: RunResult) -> bool:
     """Both failed the same check, or in both members hold other data, whoever noticed it first."""
     if one.verdict != "invalid":
         return False

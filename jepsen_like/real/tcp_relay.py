@@ -12,7 +12,7 @@ import trio
 
 from .port_reservation import HOST
 
-__all__ = ["Line", "Passage", "Relay"]
+__all__ = ["Passage", "Relay", "RelayConnection"]
 
 #: Asked for each piece of one connection, with whether it goes towards the port; False cuts the connection.
 Passage: TypeAlias = Callable[[bytes, bool], Awaitable[bool]]
@@ -37,7 +37,7 @@ class Relay:
         self._listening.setblocking(False)
         #: Where clients must dial.
         self.port: int = self._listening.getsockname()[1]
-        self.lines: dict[Line, None] = {}  # that are open
+        self.lines: dict[RelayConnection, None] = {}  # that are open
 
     async def run(self) -> None:
         """Serve until cancelled; once."""
@@ -45,7 +45,7 @@ class Relay:
         await trio.serve_listeners(self._serve, [listener])
 
     async def _serve(self, client: trio.SocketStream) -> None:
-        line = Line(client, self._passage())
+        line = RelayConnection(client, self._passage())
         self.lines[line] = None
         try:
             await line.carry(self._server_port)
@@ -53,7 +53,7 @@ class Relay:
             del self.lines[line]
 
 
-class Line:
+class RelayConnection:
     """One connection. The port is dialled when the client has said something that may pass."""
 
     def __init__(self, client: trio.SocketStream, passage: Passage) -> None:

@@ -1,7 +1,7 @@
 """What ``sim.world.world.SimWorld`` and ``sim.cluster.Cluster`` are to faults and operators, for real
 processes.
 
-So ``sim.faults.nemesis.Chaos`` plays the same schedules here, with the same breakers where these only touch
+So ``sim.faults.nemesis.Nemesis`` plays the same schedules here, with the same breakers where these only touch
 links and lives, and ``sim.faults.operator.Operator`` does its jobs by the same calls.
 """
 
@@ -16,15 +16,15 @@ import msgspec
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.real.world import real_world
 from tercet.net.world import World
 
 from .disk import ProcessDisk
 from .flags import flags_of_fields
-from .network import Machine, Time, Wires
+from .network import Machine, ProxyNetwork, Time
 from .port_reservation import HOST
-from .processes import Fleet, FleetFailed, NeverStarted
+from .processes import ClusterFailed, NeverStarted, ProcessCluster
 
 __all__ = ["Members", "Processes"]
 
@@ -33,7 +33,7 @@ _FRESH_SECONDS: Final = 1.5  # so long an answer counts
 _JOIN_SECONDS: Final = 0.5  # between two attempts to join
 
 
-class Timetable(Time):
+class Scheduler(Time):
     """Functions that are called when their time comes, as by ``sim.engine.engine.Engine``."""
 
     def __init__(self, seed: int, nursery: trio.Nursery) -> None:
@@ -62,9 +62,9 @@ class Processes:
         seed: of what links draw.
     """
 
-    def __init__(self, fleet: Fleet, nursery: trio.Nursery, seed: int) -> None:
-        self.engine = Timetable(seed, nursery)
-        self.network = Wires(self.engine)
+    def __init__(self, fleet: ProcessCluster, nursery: trio.Nursery, seed: int) -> None:
+        self.engine = Scheduler(seed, nursery)
+        self.network = ProxyNetwork(self.engine)
         self.on_crash_point: Callable[[str, str], None] | None = None  # no crash waits here
         self.fleet = fleet
         self._nursery = nursery
@@ -157,7 +157,7 @@ class Processes:
             self.fleet.kill(name, signal.SIGCONT)
 
 
-class Seen(msgspec.Struct, frozen=True):
+class MemberStatus(msgspec.Struct, frozen=True):
     """What a member said last of itself. ``term`` 0: it does not lead."""
 
     persisted_index: int
@@ -175,7 +175,7 @@ class Members:
     def __init__(self, world: Processes, nursery: trio.Nursery, kept: int) -> None:
         self._world, self._fleet, self._nursery, self._kept = world, world.fleet, nursery, kept
         self.names = self._fleet.names
-        self.states: dict[str, Seen] = {}
+        self.states: dict[str, MemberStatus] = {}
         self.nodes: dict[str, int] = {}  # the process of each that has served
         self.version = ""  # as they say themselves
         self.upgrading = False  # only simulated members have another version of anything
@@ -194,7 +194,7 @@ class Members:
         for name in self.names:
             try:
                 await self._fleet.healthy(name)
-            except FleetFailed as error:
+            except ClusterFailed as error:
                 program = shlex.join(self._fleet.program)
                 raise NeverStarted(
                     f"{program} does not serve as a member of {len(self.names)}, before any fault. "
@@ -289,7 +289,7 @@ class Members:
                     await self._listen(name, client)
             await trio.sleep(_ASK_SECONDS)
 
-    async def _listen(self, name: str, client: Client) -> None:
+    async def _listen(self, name: str, client: RpcClient) -> None:
         while name in self._fleet.running():
             try:
                 status = await client.status(timeout=1)
@@ -298,6 +298,6 @@ class Members:
             self.version = status.version
             leads = status.leader == status.header.member_id
             term = status.raft_term if leads else 0
-            self.states[name] = Seen(status.raft_applied_index, term, trio.current_time())
+            self.states[name] = MemberStatus(status.raft_applied_index, term, trio.current_time())
             self.nodes[name] = self._fleet.pid(name)
             await trio.sleep(_ASK_SECONDS)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from tercet.sim.faults.catalog import describe_schedule
-from tercet.sim.testbed.world import Happening
+from tercet.sim.testbed.world import TimelineEvent
 
-from .runs import Ran
+from .runs import SimulationResult
 
 __all__ = ["tell"]
 
 _MOST_LINES = 40
 
 
-def tell(ran: Ran, commands: list[str], found: Ran) -> str:
+def tell(ran: SimulationResult, commands: list[str], found: SimulationResult) -> str:
     """The note under the error: the faults that it takes, what happened, and how to see it again.
 
     Args:
@@ -31,13 +31,13 @@ def tell(ran: Ran, commands: list[str], found: Ran) -> str:
     return "\n".join([*lines, "See it again:", *(f"  {command}" for command in commands)])
 
 
-def _faults(ran: Ran) -> str:
+def _faults(ran: SimulationResult) -> str:
     if not ran.plan.schedule:
         return "no fault at all."
     return "one fault:" if len(ran.plan.schedule) == 1 else f"{len(ran.plan.schedule)} faults:"
 
 
-def _happenings(happenings: list[Happening]) -> list[str]:
+def _happenings(happenings: list[TimelineEvent]) -> list[str]:
     left_out = len(happenings) - _MOST_LINES
     last = happenings[max(0, left_out) :]
     width = max((len(line.host) for line in last), default=0)

@@ -16,11 +16,11 @@ from types import TracebackType
 from tercet.core.errors import TercetError
 from tercet.core.suggest import no_such
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.sim.testbed.fault_handle import Breakage
+from tercet.sim.testbed.fault_handle import FaultHandle
 
-from ..real.network import Time, Wires
-from ..real.processes import Fleet, FleetFailed
-from .trio_thread import SideLoop
+from ..real.network import ProxyNetwork, Time
+from ..real.processes import ClusterFailed, ProcessCluster
+from .trio_thread import TrioThread
 
 __all__ = ["LocalCluster", "SpareCluster"]
 
@@ -51,17 +51,19 @@ class LocalCluster:
         self.members = tuple(f"n{number + 1}" for number in range(members))
         self._flags, self._program = tuple(flags), tuple(program)
         self._stack = ExitStack()
-        self._fleet: Fleet
-        self._loop: SideLoop
-        self._wires = Wires(Time())
-        self._broken: list[Breakage] = []
+        self._fleet: ProcessCluster
+        self._loop: TrioThread
+        self._wires = ProxyNetwork(Time())
+        self._broken: list[FaultHandle] = []
         self._killed: dict[str, None] = {}
 
     def __enter__(self) -> LocalCluster:
         with ExitStack() as stack:
             folder = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
-            self._loop = stack.enter_context(SideLoop())
-            self._fleet = stack.enter_context(Fleet(folder, len(self.members), self._flags, self._program))
+            self._loop = stack.enter_context(TrioThread())
+            self._fleet = stack.enter_context(
+                ProcessCluster(folder, len(self.members), self._flags, self._program)
+            )
             for name in self.members:
                 relay = self._wires.before_peers(name, self._fleet.peer_ports[name])
                 self._fleet.advertised[name] = relay.port
@@ -103,7 +105,7 @@ class LocalCluster:
 
     # -- faults -----------------------------------------------------------------------------------
 
-    def cut(self, member: str, *others: str) -> Breakage:
+    def cut(self, member: str, *others: str) -> FaultHandle:
         """Let a member and others (none named: all) not hear each other; clients still reach them."""
         near, far = [self._known(member)], [self._known(name) for name in others or self.members]
         links = self._wires.links(near, far) + self._wires.links(far, near)
@@ -115,12 +117,12 @@ class LocalCluster:
         cut(1)
         return self._breakage(lambda: cut(-1))
 
-    def pause(self, member: str) -> Breakage:
+    def pause(self, member: str) -> FaultHandle:
         """Stop a member's process (SIGSTOP); healed, it goes on."""
         self._fleet.kill(self._known(member), signal.SIGSTOP)
         return self._breakage(lambda: self._fleet.kill(member, signal.SIGCONT))
 
-    def crash(self, member: str) -> Breakage:
+    def crash(self, member: str) -> FaultHandle:
         """Kill a member (SIGKILL); healed, it runs again and serves."""
         self._killed[self._known(member)] = None
         self._fleet.kill(member)
@@ -176,8 +178,8 @@ class LocalCluster:
             raise ValueError(no_such("member", member, self.members))
         return member
 
-    def _breakage(self, mend: Callable[[], object]) -> Breakage:
-        self._broken.append(Breakage(mend))
+    def _breakage(self, mend: Callable[[], object]) -> FaultHandle:
+        self._broken.append(FaultHandle(mend))
         return self._broken[-1]
 
     def _restart(self, member: str) -> None:
@@ -188,7 +190,7 @@ class LocalCluster:
     def _wait_for(self, members: Sequence[str]) -> None:
         for name in members:
             if name not in self._fleet.running():
-                raise FleetFailed(f"{name} has ended by itself:\n{self._fleet.tail(name)}")
+                raise ClusterFailed(f"{name} has ended by itself:\n{self._fleet.tail(name)}")
             self._loop.call(self._fleet.healthy, name)
 
 

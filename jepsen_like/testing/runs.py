@@ -10,13 +10,13 @@ from typing import TypeAlias
 import msgspec
 
 from tercet.core.statemachine.declare import StateMachine
-from tercet.sim.testbed.world import Happening, SimulatedWorld
+from tercet.sim.testbed.world import SimulatedWorld, TimelineEvent
 
 from .plan import TestPlan
 
 __tracebackhide__ = True  # pytest shows the test's own code
 
-__all__ = ["NotAwaited", "Ran", "Setup", "SimulatedTest", "carry_out"]
+__all__ = ["NotAwaited", "Setup", "SimulatedTest", "SimulationResult", "carry_out"]
 
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
 
@@ -32,7 +32,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     machines: tuple[type[StateMachine], ...] = ()
 
 
-class Ran(msgspec.Struct, frozen=True, kw_only=True):
+class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     """What came of a run."""
 
     plan: TestPlan
@@ -40,7 +40,7 @@ class Ran(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     seconds: float  # virtual, of the test
     hosts: tuple[str, ...]  # that faults may hit
-    happenings: list[Happening]
+    happenings: list[TimelineEvent]
 
 
 class NotAwaited(AssertionError):
@@ -62,7 +62,7 @@ def _forgotten(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
 
 def carry_out(
     test: SimulatedTest, setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | None = None
-) -> Ran:
+) -> SimulationResult:
     """Run the test once; a function of the plan, if the test is one of its world.
 
     ``trace`` gets the trace of all members, and changes nothing.
@@ -87,7 +87,7 @@ def carry_out(
         except BaseException as raised:  # pytest.fail raises one that is no Exception
             error = raised
     error = error or _forgotten(caught)
-    return Ran(
+    return SimulationResult(
         plan=plan,
         error=error,
         digest=world.digest,

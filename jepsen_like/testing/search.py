@@ -18,7 +18,7 @@ from tercet.sim.faults.catalog import KINDS, draw_schedule, kinds_named
 from ..campaign.shrink import shrink_schedule
 from ..strategies import schedules
 from .plan import TestPlan
-from .runs import Ran
+from .runs import SimulationResult
 
 __all__ = ["by_hypothesis", "by_seeds", "faults_for", "for_simulations", "with_fewer_faults"]
 
@@ -34,7 +34,7 @@ _SHORTEST_SECONDS = 0.02
 _SEEDS = 2**32 - 1
 _OTHER_SEEDS = 5
 
-Play = Callable[[TestPlan], Ran]
+Play = Callable[[TestPlan], SimulationResult]
 
 
 def faults_for(faults: str, members: int) -> tuple[str, ...]:
@@ -48,13 +48,15 @@ def faults_for(faults: str, members: int) -> tuple[str, ...]:
     )
 
 
-def by_hypothesis(play: Play, calm: Ran, kinds: tuple[str, ...], members: int, own: settings) -> Ran | None:
+def by_hypothesis(
+    play: Play, calm: SimulationResult, kinds: tuple[str, ...], members: int, own: settings
+) -> SimulationResult | None:
     """Let Hypothesis search and shrink; the shortest failure it knows, or None.
 
     Args:
         own: how many examples, which database; what simulations need is added.
     """
-    failed: list[Ran] = []
+    failed: list[SimulationResult] = []
 
     def test(plan: TestPlan) -> None:
         ran = play(plan)
@@ -73,7 +75,7 @@ def by_hypothesis(play: Play, calm: Ran, kinds: tuple[str, ...], members: int, o
     return with_fewer_faults(play, failed[0]) if failed else None
 
 
-def with_fewer_faults(play: Play, ran: Ran) -> Ran:
+def with_fewer_faults(play: Play, ran: SimulationResult) -> SimulationResult:
     """The failure without the faults that another seed does not need.
 
     Even a fault that breaks nothing changes the order in which tasks run, and so may be kept for that alone.
@@ -88,7 +90,9 @@ def with_fewer_faults(play: Play, ran: Ran) -> Ran:
     return ran
 
 
-def _schedules(calm: Ran, kinds: tuple[str, ...], members: int) -> st.SearchStrategy[tuple[object, ...]]:
+def _schedules(
+    calm: SimulationResult, kinds: tuple[str, ...], members: int
+) -> st.SearchStrategy[tuple[object, ...]]:
     if not kinds or not calm.hosts:
         return st.just(())
     return schedules(calm.hosts, _window(calm), kinds=",".join(kinds), max_size=6, leader=members > 0)
@@ -111,7 +115,9 @@ def for_simulations(own: settings) -> settings:
     return settings(own, deadline=None, suppress_health_check=checks, phases=phases)
 
 
-def by_seeds(play: Play, calm: Ran, kinds: tuple[str, ...], seeds: Iterable[int]) -> Ran | None:
+def by_seeds(
+    play: Play, calm: SimulationResult, kinds: tuple[str, ...], seeds: Iterable[int]
+) -> SimulationResult | None:
     """Go through seeds until one fails, and shrink its schedule; None when none does. Odd ones use PCT."""
     for seed in seeds:
         schedule = draw_schedule(seed, calm.hosts, _window(calm), kinds) if kinds and calm.hosts else ()
@@ -121,12 +127,12 @@ def by_seeds(play: Play, calm: Ran, kinds: tuple[str, ...], seeds: Iterable[int]
     return None
 
 
-def _shrunk(play: Play, ran: Ran) -> Ran:
+def _shrunk(play: Play, ran: SimulationResult) -> SimulationResult:
     kind = type(ran.error)
     plan = shrink_schedule(ran.plan, lambda plan: type(play(plan).error) is kind).plan
     return play(plan)
 
 
-def _window(calm: Ran) -> float:
+def _window(calm: SimulationResult) -> float:
     """Virtual seconds in which faults begin."""
     return max(calm.seconds * _MARGIN, _SHORTEST_SECONDS)

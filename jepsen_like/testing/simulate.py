@@ -26,7 +26,7 @@ from tercet.sim.faults.catalog import LEADER
 
 from .failure_report import tell
 from .plan import TestPlan, read_plan
-from .runs import Ran, Setup, carry_out
+from .runs import Setup, SimulationResult, carry_out
 from .search import by_hypothesis, by_seeds, faults_for, for_simulations
 
 __tracebackhide__ = True  # pytest shows the test's own code
@@ -123,7 +123,9 @@ class Simulation:
             commands.append(f"tercet trace play {os.path.relpath(path)}")
         return commands
 
-    def _find(self, play: Callable[[TestPlan], Ran], settings: hypothesis.settings) -> Ran | None:
+    def _find(
+        self, play: Callable[[TestPlan], SimulationResult], settings: hypothesis.settings
+    ) -> SimulationResult | None:
         if self.replay is not None:
             ran = play(read_plan(self.replay))
             if ran.error is not None:
@@ -138,7 +140,7 @@ class Simulation:
         return by_hypothesis(play, calm, self.kinds, self.setup.members, settings)
 
 
-def _refuse_strangers(ran: Ran) -> None:
+def _refuse_strangers(ran: SimulationResult) -> None:
     """A fault whose host was misspelled hits nobody, and the test passes: that must not look like a cure."""
     there = {LEADER, *ran.hosts}
     for fault in ran.plan.schedule:

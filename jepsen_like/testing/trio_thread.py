@@ -13,15 +13,15 @@ from typing import Any, TypeVar
 
 import trio
 
-__all__ = ["SideLoop"]
+__all__ = ["TrioThread"]
 
 T = TypeVar("T")
 
 
-class SideLoop:
+class TrioThread:
     """A context manager; what still runs on the loop at its end is cancelled."""
 
-    def __enter__(self) -> SideLoop:
+    def __enter__(self) -> TrioThread:
         ready: Future[None] = Future()
         self._thread = threading.Thread(target=trio.run, args=(self._main, ready), name="tercet", daemon=True)
         self._thread.start()

@@ -13,12 +13,12 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import open_client
 from tercet.sim.faults.operator import LOGIN, ask, logged_in
 
-from ..history.format import Answer, Operation
+from ..history.format import Operation, Response
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import Client
-    from tercet.sim.run import Setting
+    from tercet.net.client.rpc import RpcClient
+    from tercet.sim.run import ClientContext
 
 __all__ = ["keep_up"]
 
@@ -26,7 +26,7 @@ _PAUSE_MS: Final = 1500
 _CALL_SECONDS: Final = 2.0
 
 
-async def keep_up(recorder: Recorder, setting: Setting) -> None:
+async def keep_up(recorder: Recorder, setting: ClientContext) -> None:
     """Do one thing after the other until ``setting.stop``, and compare hashes once more then."""
     draw = setting.world.rng.stream("upkeep")
     async with setting.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
@@ -38,7 +38,7 @@ async def keep_up(recorder: Recorder, setting: Setting) -> None:
 
 
 class _Tools:
-    def __init__(self, recorder: Recorder, setting: Setting, client: Client, draw: Any) -> None:
+    def __init__(self, recorder: Recorder, setting: ClientContext, client: RpcClient, draw: Any) -> None:
         self.recorder, self.setting, self.client, self.draw = recorder, setting, client, draw
 
     async def _revision(self) -> int:
@@ -60,9 +60,9 @@ class _Tools:
         if await self.recorder.call(asked, partial(self._compact, request), self.setting.now):
             self.recorder.oldest = at
 
-    async def _compact(self, request: rpc.CompactionRequest) -> Answer:
+    async def _compact(self, request: rpc.CompactionRequest) -> Response:
         done = await ask(self.client, "KV/Compact", request)
-        return Answer(done.header.revision)
+        return Response(done.header.revision)
 
     async def hashes(self) -> None:
         """Ask every member for the hash of the same revision."""
@@ -76,7 +76,7 @@ class _Tools:
                 await self.recorder.call(asked, partial(_hash, member, at), self.setting.now)
 
 
-async def _hash(member: Client, at: int) -> tuple[int | str | None, ...]:
+async def _hash(member: RpcClient, at: int) -> tuple[int | str | None, ...]:
     """The hash, the compaction and the revision that it speaks for, and the member's newest revision."""
     found = await ask(member, "Maintenance/HashKV", rpc.HashKVRequest(revision=at))
     return found.hash, found.compact_revision, found.hash_revision, found.header.revision

@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from ..history.format import Answer, Comparison, Kv, Operation, Request, Txn, View
+from ..history.format import Comparison, Kv, Operation, Request, Response, Txn, View
 from .clients.operations import filled
 
-__all__ = ["DRAWS", "PREFIX", "PREFIX_END", "Memory"]
+__all__ = ["DRAWS", "PREFIX", "PREFIX_END", "ClientView"]
 
 PREFIX: Final = "k/"
 PREFIX_END: Final = "k0"
@@ -29,7 +29,7 @@ _RELATIONS: Final = ("=", "=", "=", "!=", "<", ">")
 _with = msgspec.structs.replace
 
 
-class Memory:
+class ClientView:
     """What one client knows: the newest revision it heard of, and each key as last seen.
 
     Args:
@@ -85,7 +85,7 @@ class Memory:
             return max(self.revision - self.draw.randrange(25), 1)
         return self.draw.randrange(1, self.revision + (1 if chance < 0.97 else 1000))
 
-    def learn(self, asked: Operation, answer: Answer) -> None:
+    def learn(self, asked: Operation, answer: Response) -> None:
         """Remember what an answer shows."""
         self.revision = max(self.revision, answer.revision)
         if asked.at or (asked.view is not None and asked.view.keys_only):
@@ -103,16 +103,16 @@ class Memory:
             self.seen.pop(asked.key, None)
 
 
-def _shown(answer: Answer) -> Iterator[Kv]:
+def _shown(answer: Response) -> Iterator[Kv]:
     yield from answer.kvs
     for part in answer.answers:
         yield from _shown(part)
 
 
-_Draw = Callable[[Memory, Operation], Operation]
+_Draw = Callable[[ClientView, Operation], Operation]
 
 
-def _put(memory: Memory, asked: Operation) -> Operation:
+def _put(memory: ClientView, asked: Operation) -> Operation:
     chance = memory.draw.random()
     asked = _with(asked, f="put", value=memory.value(), prev_kv=chance < 0.25)
     if chance > 0.94 and asked.key in memory.seen:  # else it would mostly be refused
@@ -121,15 +121,15 @@ def _put(memory: Memory, asked: Operation) -> Operation:
     return asked
 
 
-def _get(memory: Memory, asked: Operation) -> Operation:
+def _get(memory: ClientView, asked: Operation) -> Operation:
     return _with(asked, f="get", serializable=asked.f == "stale-get")
 
 
-def _past_get(memory: Memory, asked: Operation) -> Operation:
+def _past_get(memory: ClientView, asked: Operation) -> Operation:
     return _with(asked, f="get", at=memory.past())
 
 
-def _range(memory: Memory, asked: Operation) -> Operation:
+def _range(memory: ClientView, asked: Operation) -> Operation:
     key, end = memory.span()
     chance = memory.draw.random()
     return _with(
@@ -138,7 +138,7 @@ def _range(memory: Memory, asked: Operation) -> Operation:
     )  # fmt: skip
 
 
-def _view(memory: Memory) -> View:
+def _view(memory: ClientView) -> View:
     draw = memory.draw
     view = View(
         limit=draw.choice((0, 0, 1, 2, 3, 5, 20)),
@@ -153,7 +153,7 @@ def _view(memory: Memory) -> View:
     return view
 
 
-def _delete(memory: Memory, asked: Operation) -> Operation:
+def _delete(memory: ClientView, asked: Operation) -> Operation:
     prev_kv = memory.draw.random() < 0.4
     if asked.f == "delete-range":
         key, end = memory.span()
@@ -161,7 +161,7 @@ def _delete(memory: Memory, asked: Operation) -> Operation:
     return _with(asked, f="delete", prev_kv=prev_kv)
 
 
-def _cas(memory: Memory, asked: Operation) -> Operation:
+def _cas(memory: ClientView, asked: Operation) -> Operation:
     """Put if the key was not changed since this client saw it, else read it."""
     known = memory.seen.get(asked.key)
     guard = Comparison(asked.key, "mod", "=", known.mod_revision if known else 0)
@@ -169,7 +169,7 @@ def _cas(memory: Memory, asked: Operation) -> Operation:
     return _with(asked, f="txn", value=txn)
 
 
-def _drop(memory: Memory, asked: Operation) -> Operation:
+def _drop(memory: ClientView, asked: Operation) -> Operation:
     """Delete the key if it was not changed since this client saw it, else read it."""
     known = memory.seen.get(asked.key)
     if known is None:
@@ -179,13 +179,13 @@ def _drop(memory: Memory, asked: Operation) -> Operation:
     return _with(asked, f="txn", value=txn)
 
 
-def _list(memory: Memory, asked: Operation) -> Operation:
+def _list(memory: ClientView, asked: Operation) -> Operation:
     """All keys, or the first few."""
     view = View(limit=memory.draw.choice((0, 0, 2, 3)))
     return _with(asked, f="get", key=PREFIX, range_end=PREFIX_END, view=view)
 
 
-def _append(memory: Memory, asked: Operation) -> Operation:
+def _append(memory: ClientView, asked: Operation) -> Operation:
     """Read, change and write back: a list that must never lose an element that was acknowledged."""
     known = memory.seen.get(asked.key)
     old = known.value.split()[-9:] if known and "*" not in known.value else []
@@ -196,7 +196,7 @@ def _append(memory: Memory, asked: Operation) -> Operation:
     return _with(asked, f="txn", value=txn)
 
 
-def _swap(memory: Memory, asked: Operation) -> Operation:
+def _swap(memory: ClientView, asked: Operation) -> Operation:
     """Several keys in one revision, guarded by a value: atomicity is visible to ranges and watches."""
     known, draw = memory.seen.get(asked.key), memory.draw
     other = memory.key()
@@ -212,7 +212,7 @@ def _swap(memory: Memory, asked: Operation) -> Operation:
     return _with(asked, f="txn", value=Txn((guard,), tuple(then), (Request("get", asked.key),)))
 
 
-def _txn(memory: Memory, asked: Operation) -> Operation:
+def _txn(memory: ClientView, asked: Operation) -> Operation:
     """Anything that a transaction can be, two levels deep. One that only reads may be stale if all its ranges
     may: one without any is."""
     txn = _any_txn(memory, set(), 2)
@@ -221,7 +221,7 @@ def _txn(memory: Memory, asked: Operation) -> Operation:
     return _with(asked, f="txn", key="", value=txn, serializable=stale)
 
 
-def _fill(memory: Memory, asked: Operation) -> Operation:
+def _fill(memory: ClientView, asked: Operation) -> Operation:
     """Many small keys at once, so that ranges have something to show."""
     first = memory.draw.randrange(_MANY - 10)
     steps = tuple(
@@ -232,14 +232,14 @@ def _fill(memory: Memory, asked: Operation) -> Operation:
     return _with(asked, f="txn", key="", value=Txn((), steps))
 
 
-def _any_txn(memory: Memory, taken: set[str], depth: int) -> Txn:
+def _any_txn(memory: ClientView, taken: set[str], depth: int) -> Txn:
     draw = memory.draw
     guards = tuple(_guard(memory) for _ in range(draw.choice((0, 1, 1, 1, 2, 3))))
     then = tuple(_steps(memory, set(taken), depth))
     return Txn(guards, then, tuple(_steps(memory, set(taken), depth)))
 
 
-def _steps(memory: Memory, taken: set[str], depth: int) -> Iterator[Request]:
+def _steps(memory: ClientView, taken: set[str], depth: int) -> Iterator[Request]:
     """A few steps that write no key twice, which etcd refuses; ``taken`` is written already."""
     draw = memory.draw
     for _ in range(draw.choice((0, 1, 1, 2, 2, 3, 5))):
@@ -260,7 +260,7 @@ def _steps(memory: Memory, taken: set[str], depth: int) -> Iterator[Request]:
                 yield Request("delete", key, prev_kv=prev_kv)
 
 
-def _guard(memory: Memory) -> Comparison:
+def _guard(memory: ClientView) -> Comparison:
     """A comparison that mostly holds when the client's knowledge is fresh."""
     draw, key = memory.draw, memory.key()
     known = memory.seen.get(key)

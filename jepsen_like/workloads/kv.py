@@ -1,6 +1,6 @@
 """Clients that read and write keys, several calls at a time each, with values that occur once.
 
-A ``Profile`` says how often each kind of call is made; the named ones in ``PROFILES`` are what campaigns
+A ``WorkloadSpec`` says how often each kind of call is made; the named ones in ``PROFILES`` are what campaigns
 choose from, and ``draws`` what a kind of call may ask. Some clients keep watches open beside their calls:
 what they are told is checked, and it is evidence for the calls whose answers were lost.
 """
@@ -19,31 +19,31 @@ from tercet.core import rpc_errors
 from tercet.core.statemachine.definition import definition_of
 from tercet.sim.faults.operator import USER, logged_in
 
-from ..history.format import Answer, Header, History, Operation
+from ..history.format import Header, History, Operation, Response
 from .admin import keep_up
 from .clients.gateway import GatewayClient
 from .clients.operations import perform
 from .features.registry import options_for, receive_guests, upgrade_for
-from .generator import DRAWS, PREFIX, PREFIX_END, Memory
+from .generator import DRAWS, PREFIX, PREFIX_END, ClientView
 from .leases import hold_leases
 from .quota_recovery import make_room
 from .recorder import Recorder
 from .registers import Registers, use_registers
 from .v2 import use_v2
-from .watch import Follower
+from .watch import WatchClient
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import Client
-    from tercet.sim.run import Setting
+    from tercet.net.client.rpc import RpcClient
+    from tercet.sim.run import ClientContext
 
-__all__ = ["PROFILES", "Profile", "Workload", "is_limited"]
+__all__ = ["PROFILES", "Workload", "WorkloadSpec", "is_limited"]
 
 CHECKPOINT_SECONDS: Final = 0.5
 _PAUSES: Final = 0.5  # after so many volleys; the others follow at once
 _REFUSED_SECONDS: Final = 0.1  # before somebody who got no answer asks again
 
 
-class Profile(msgspec.Struct, frozen=True, kw_only=True):
+class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How clients behave. ``weights`` are relative; ``pause_ms`` is the longest pause between two calls.
 
     ``volleys``: so many calls at once, each time one of these numbers.
@@ -67,9 +67,9 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     motifs: tuple[str, ...] = ()  # of ``motifs.MOTIFS``, that show most of it
 
 
-PROFILES: Final[Mapping[str, Profile]] = MappingProxyType(
+PROFILES: Final[Mapping[str, WorkloadSpec]] = MappingProxyType(
     {
-        "mix": Profile(
+        "mix": WorkloadSpec(
             weights={
                 "put": 30, "get": 12, "stale-get": 6, "range": 16, "past-get": 4, "delete": 5,
                 "delete-range": 1, "cas": 8, "swap": 4, "txn": 12, "fill": 1,
@@ -77,34 +77,34 @@ PROFILES: Final[Mapping[str, Profile]] = MappingProxyType(
             upkeep=True,
             gateway=True,
         ),
-        "register": Profile(
+        "register": WorkloadSpec(
             weights={"put": 50, "get": 50}, keys=2, watchers=0, volleys=(1,), plain=True
         ),
-        "txn": Profile(weights={"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3, watchers=1),
-        "append": Profile(weights={"append": 60, "get": 40}, keys=2, watchers=1),
-        "lease": Profile(weights={}, leases=True, request_seconds=1.5, motifs=("to-and-fro",)),
-        "checkpoint": Profile(
+        "txn": WorkloadSpec(weights={"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3, watchers=1),
+        "append": WorkloadSpec(weights={"append": 60, "get": 40}, keys=2, watchers=1),
+        "lease": WorkloadSpec(weights={}, leases=True, request_seconds=1.5, motifs=("to-and-fro",)),
+        "checkpoint": WorkloadSpec(
             weights={},
             leases=True,
             ttls=(12, 13),
             request_seconds=1.5,
             options={"enable_lease_checkpoint": True, "lease_checkpoint_interval": CHECKPOINT_SECONDS},
         ),
-        "watch": Profile(
+        "watch": WorkloadSpec(
             weights={"put": 60, "delete": 15, "delete-range": 3, "swap": 12, "get": 10},
             watchers=5,
             gateway=True,
         ),
-        "quota": Profile(
+        "quota": WorkloadSpec(
             weights={"put": 60, "swap": 10, "get": 20, "past-get": 5, "delete": 5},
             watchers=1,
             options={"quota_backend_bytes": 48 << 10},
         ),
-        "machine": Profile(
+        "machine": WorkloadSpec(
             weights={}, machine=True, watchers=0, options={"machines": (definition_of(Registers),)}
         ),
-        "v2": Profile(weights={}, v2=True, keys=3, options={"enable_v2": True}),
-        "kubernetes": Profile(
+        "v2": WorkloadSpec(weights={}, v2=True, keys=3, options={"enable_v2": True}),
+        "kubernetes": WorkloadSpec(
             weights={"cas": 45, "drop": 10, "get": 25, "list": 20}, plain=True, limited=True
         ),
     }
@@ -127,7 +127,7 @@ class Workload:
     """
 
     def __init__(
-        self, seed: int, profile: Profile, *, fast_clocks: float = 0.0, guests: tuple[str, ...] = ()
+        self, seed: int, profile: WorkloadSpec, *, fast_clocks: float = 0.0, guests: tuple[str, ...] = ()
     ) -> None:
         self.profile = profile
         model = "cas-register" if profile.machine else "v2" if profile.v2 else "etcd"
@@ -155,14 +155,14 @@ class Workload:
         """What was recorded."""
         return self.recorder.history()
 
-    async def client(self, setting: Setting) -> None:
+    async def client(self, setting: ClientContext) -> None:
         """Be one client until ``setting.stop``, and finish the call that is open then."""
         self.recorder.tries_again = setting.tries_again
         async with trio.open_nursery() as nursery:
             nursery.start_soon(receive_guests, self.recorder.header.guests, self.recorder, setting)
             await self._own_calls(setting)
 
-    async def _own_calls(self, setting: Setting) -> None:
+    async def _own_calls(self, setting: ClientContext) -> None:
         if self.profile.v2:
             watches = setting.number < self.profile.watchers
             pause_ms = self.profile.pause_ms
@@ -177,7 +177,7 @@ class Workload:
             follower = None
             if setting.number < self.profile.watchers:
                 span = (PREFIX, PREFIX_END)
-                follower = Follower(listener, self.recorder, setting, span, scribe=setting.number == 0)
+                follower = WatchClient(listener, self.recorder, setting, span, scribe=setting.number == 0)
                 follower.limited = self.profile.limited
                 beside.start_soon(follower.follow)
             async with trio.open_nursery() as work:
@@ -188,12 +188,12 @@ class Workload:
                 await follower.finish(self.recorder.newest)
             beside.cancel_scope.cancel()
 
-    def _listener(self, setting: Setting) -> Client:
+    def _listener(self, setting: ClientContext) -> RpcClient:
         """Who watches."""
         client = setting.client(login=USER)
         return GatewayClient(client, USER) if self.profile.gateway and setting.number == 1 else client
 
-    async def _work(self, setting: Setting, client: Client) -> None:
+    async def _work(self, setting: ClientContext, client: RpcClient) -> None:
         """The profile's own calls, until ``setting.stop``."""
         if self.profile.machine:
             await use_registers(self.recorder, setting, client, self.profile.pause_ms)
@@ -205,7 +205,7 @@ class Workload:
         else:
             await _Caller(self, setting, client).run()
 
-    async def _notice_healing(self, setting: Setting) -> None:
+    async def _notice_healing(self, setting: ClientContext) -> None:
         await setting.stop.wait()
         self.recorder.healed(setting.now())
 
@@ -213,11 +213,11 @@ class Workload:
 class _Caller:
     """One process: draws calls, makes them, remembers what it saw, and pauses now and then."""
 
-    def __init__(self, workload: Workload, setting: Setting, client: Client) -> None:
+    def __init__(self, workload: Workload, setting: ClientContext, client: RpcClient) -> None:
         self.recorder, self.setting, self.client = workload.recorder, setting, client
         self.profile = workload.profile
         self.draw = setting.world.rng.stream("calls")
-        self.memory = Memory(self.draw, str(setting.number), self.profile.keys, plain=self.profile.plain)
+        self.memory = ClientView(self.draw, str(setting.number), self.profile.keys, plain=self.profile.plain)
         self.kinds = list(self.profile.weights)
         self.weights = list(self.profile.weights.values())
 
@@ -237,7 +237,7 @@ class _Caller:
         asked = DRAWS[kind](self.memory, Operation(setting.number, kind, 0, key=self.memory.key()))
         action = partial(logged_in, self.client, partial(perform, self.client, asked))
         answer = await self.recorder.call(asked, action, setting.now)
-        if isinstance(answer, Answer):
+        if isinstance(answer, Response):
             self.memory.learn(asked, answer)
             return
         if self.recorder.last_error == rpc_errors.NO_SPACE.message:

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tercet.sim.faults.operator import logged_in
 
-from ..history.format import Answer, Operation
+from ..history.format import Operation, Response
 from .clients.operations import perform
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import Client
-    from tercet.sim.run import Setting
+    from tercet.net.client.rpc import RpcClient
+    from tercet.sim.run import ClientContext
 
 __all__ = ["LINGER_SECONDS", "hold_leases"]
 
@@ -30,8 +30,8 @@ _RENEWALS: Final = (0, 0, 0, 1, 2, 4, 8)
 
 async def hold_leases(
     recorder: Recorder,
-    setting: Setting,
-    client: Client,
+    setting: ClientContext,
+    client: RpcClient,
     prefix: str,
     prefix_end: str,
     ttls: tuple[int, int],
@@ -52,7 +52,12 @@ async def hold_leases(
 
 class _Holder:
     def __init__(
-        self, recorder: Recorder, setting: Setting, client: Client, prefix: str, ttls: tuple[int, int]
+        self,
+        recorder: Recorder,
+        setting: ClientContext,
+        client: RpcClient,
+        prefix: str,
+        ttls: tuple[int, int],
     ) -> None:
         self.recorder, self.setting, self.client, self.prefix = recorder, setting, client, prefix
         self.ttls = ttls
@@ -103,6 +108,6 @@ class _Holder:
     async def _keep_alive(self, lease: int) -> int:
         return await self.client.lease_keep_alive_once(lease)
 
-    async def _revoke(self, lease: int) -> Answer:
+    async def _revoke(self, lease: int) -> Response:
         await self.client.lease_revoke(lease)
-        return Answer()
+        return Response()

@@ -13,12 +13,12 @@ from tercet.sim.faults.operator import LOGIN, ask, logged_in
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.sim.run import Setting
+    from tercet.sim.run import ClientContext
 
 __all__ = ["make_room"]
 
 
-async def make_room(setting: Setting, recorder: Recorder) -> None:
+async def make_room(setting: ClientContext, recorder: Recorder) -> None:
     """Try once; what fails is tried again by whoever is refused next."""
     async with setting.client(request_timeout=2.0, login=LOGIN) as client:
         try:

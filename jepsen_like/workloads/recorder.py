@@ -14,7 +14,7 @@ import msgspec
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 
-from ..history.format import Answer, Header, History, Operation, Result, Watch, WatchBatch
+from ..history.format import Header, History, Operation, Response, Result, Watch, WatchBatch
 
 __all__ = ["Recorder", "WatchRecord"]
 
@@ -86,7 +86,7 @@ class Recorder:
             self._close(number, error=str(error))
             return None, False
         self.last_error = ""
-        if isinstance(result, Answer):
+        if isinstance(result, Response):
             self.newest = max(self.newest, result.revision)
         self._close(number, outcome="ok", returned=self.time(now()), result=result)
         return result, True

@@ -17,8 +17,8 @@ from ..history.format import Operation
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import Client
-    from tercet.sim.run import Setting
+    from tercet.net.client.rpc import RpcClient
+    from tercet.sim.run import ClientContext
 
 __all__ = ["Registers", "use_registers"]
 
@@ -52,7 +52,7 @@ class Registers(StateMachine):
         return self.values.get(name)
 
 
-async def use_registers(recorder: Recorder, setting: Setting, client: Client, pause_ms: int) -> None:
+async def use_registers(recorder: Recorder, setting: ClientContext, client: RpcClient, pause_ms: int) -> None:
     """Be one client until ``setting.stop``."""
     draw = setting.world.rng.stream("registers")
     seen: dict[str, Any] = {}
@@ -69,7 +69,7 @@ async def use_registers(recorder: Recorder, setting: Setting, client: Client, pa
         await setting.world.clock.sleep(draw.randrange(1, pause_ms + 1) / 1000)
 
 
-async def _perform(client: Client, asked: Operation) -> Any:
+async def _perform(client: RpcClient, asked: Operation) -> Any:
     if asked.f == "read":
         return await call_machine(client, Registers.read, (asked.key,), {})
     if asked.f == "write":

@@ -23,7 +23,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.statemachine.definition import definition_of
-from tercet.net.client.client import Database
+from tercet.net.client.client import Client
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
 
@@ -31,9 +31,9 @@ from ..history.format import Header, History, Operation
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.sim.run import Setting
+    from tercet.sim.run import ClientContext
 
-__all__ = ["OwnWorkload", "load_workload", "own_faults"]
+__all__ = ["UserWorkload", "load_workload", "own_faults"]
 
 _RETRY_SECONDS = 0.2
 
@@ -66,7 +66,7 @@ def own_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
     return () if make is None else tuple(sorted(make(stream(seed, "schedule/own"), members)))
 
 
-class OwnWorkload:
+class UserWorkload:
     """One run's clients of a file, and their record; what ``sim.run`` calls an experiment."""
 
     def __init__(self, seed: int, file: str, pause_ms: int) -> None:
@@ -105,10 +105,10 @@ class OwnWorkload:
         )
         return self.recorder.history()
 
-    async def client(self, setting: Setting) -> None:
+    async def client(self, setting: ClientContext) -> None:
         """Be one client until ``setting.stop``. The first one prepares, the last one checks what is left."""
         draw = setting.world.rng.stream("own")
-        async with Database(setting.client()) as db:
+        async with Client(setting.client()) as db:
             if setting.number == 0:
                 await self._prepare(db, setting)
             await self._ready.wait()
@@ -119,7 +119,7 @@ class OwnWorkload:
             if self._ended == setting.count:
                 await self._call("check", partial(self.module.check, db), setting)
 
-    async def _prepare(self, db: Database, setting: Setting) -> None:
+    async def _prepare(self, db: Client, setting: ClientContext) -> None:
         """Call ``setup`` until it succeeds: faults may have begun."""
         while hasattr(self.module, "setup"):
             try:
@@ -129,7 +129,7 @@ class OwnWorkload:
                 await setting.world.clock.sleep(_RETRY_SECONDS)
         self._ready.set()
 
-    async def _call(self, name: str, call: Callable[[], Awaitable[object]], setting: Setting) -> None:
+    async def _call(self, name: str, call: Callable[[], Awaitable[object]], setting: ClientContext) -> None:
         asked = Operation(setting.number, name, 0)
 
         async def act() -> str | None:

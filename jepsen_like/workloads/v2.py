@@ -16,12 +16,12 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 
-from ..history.format import Answer, Kv, Operation, Watch, WatchBatch, WatchEvent
+from ..history.format import Kv, Operation, Response, Watch, WatchBatch, WatchEvent
 from .clients.v2 import V2Client, V2Reply
 from .recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.sim.run import Setting
+    from tercet.sim.run import ClientContext
 
 __all__ = ["LINGER_SECONDS", "TIMED", "use_v2"]
 
@@ -37,7 +37,9 @@ _with = msgspec.structs.replace
 _KINDS: Final = {"put": 35, "get": 30, "cas": 15, "delete": 5, "timed": 10, "refresh": 8, "look": 8}
 
 
-async def use_v2(recorder: Recorder, setting: Setting, *, keys: int, pause_ms: int, watches: bool) -> None:
+async def use_v2(
+    recorder: Recorder, setting: ClientContext, *, keys: int, pause_ms: int, watches: bool
+) -> None:
     """Be one client until ``setting.stop``, and look once more when all TTLs are over."""
     caller = _Caller(recorder, setting, keys)
     async with trio.open_nursery() as nursery:
@@ -53,14 +55,14 @@ async def use_v2(recorder: Recorder, setting: Setting, *, keys: int, pause_ms: i
         await caller.call(Operation(setting.number, "get", 0, key=key))
 
 
-def _client(setting: Setting, member: str) -> V2Client:
+def _client(setting: ClientContext, member: str) -> V2Client:
     return V2Client(setting.world, member.removeprefix("http://").partition(":")[0])
 
 
 class _Caller:
     """One process: one call at a time, each on a connection of its own."""
 
-    def __init__(self, recorder: Recorder, setting: Setting, keys: int) -> None:
+    def __init__(self, recorder: Recorder, setting: ClientContext, keys: int) -> None:
         self.recorder, self.setting = recorder, setting
         self.draw = setting.world.rng.stream("calls")
         self.keys = [f"{KEPT}/{number}" for number in range(keys)]
@@ -92,11 +94,11 @@ class _Caller:
             asked = _with(asked, value=f"{self.setting.number}.{self.serial}")
         member = self.draw.choice(self.setting.endpoints)
         answer = await self.recorder.call(asked, partial(self._perform, asked, member), self.setting.now)
-        if isinstance(answer, Answer):
+        if isinstance(answer, Response):
             for kv in answer.kvs:
                 self.seen[kv.key] = kv.mod_revision
 
-    async def _perform(self, asked: Operation, member: str) -> Answer:
+    async def _perform(self, asked: Operation, member: str) -> Response:
         reply: V2Reply | None = None
         async with _client(self.setting, member) as client:
             with self.setting.world.clock.timeout(_CALL_SECONDS):
@@ -104,10 +106,10 @@ class _Caller:
         if reply is None or reply.status >= 500:
             raise OutcomeUnknown("no answer in time" if reply is None else str(reply.body))
         if asked.f == "get" and reply.status == 404:
-            return Answer(reply.index)
+            return Response(reply.index)
         if reply.status >= 400:
             raise Rejected(reply.body["message"])
-        return Answer(reply.index, (_kv(reply.node),))
+        return Response(reply.index, (_kv(reply.node),))
 
 
 def _fields(asked: Operation) -> dict[str, str | int]:
@@ -132,7 +134,7 @@ def _kv(node: dict[str, Any]) -> Kv:
 class _Follower:
     """Waits for changes one after the other, or for many in one answer, from where it was on."""
 
-    def __init__(self, recorder: Recorder, setting: Setting) -> None:
+    def __init__(self, recorder: Recorder, setting: ClientContext) -> None:
         self.recorder, self.setting = recorder, setting
         self.draw = setting.world.rng.stream("watch")
         self.next = 0  # the index to go on from; 0: from now on

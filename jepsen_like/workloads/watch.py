@@ -30,11 +30,11 @@ from .clients.operations import kv_of
 from .recorder import Recorder, WatchRecord
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import Client
+    from tercet.net.client.rpc import RpcClient
     from tercet.net.client.rpc.channel import Call
-    from tercet.sim.run import Setting
+    from tercet.sim.run import ClientContext
 
-__all__ = ["Follower"]
+__all__ = ["WatchClient"]
 
 _PATH: Final = "/etcdserverpb.Watch/Watch"
 _LIBRARY: Final = 0.2  # so many watches are the client library's, over its reconnects
@@ -45,7 +45,7 @@ _LAST_SECONDS: Final = 8.0  # for the newest revision to arrive when nothing is 
 _CANCEL_MS: Final = 2000
 
 
-class Follower:
+class WatchClient:
     """Watches a range, stream after stream.
 
     Args:
@@ -54,9 +54,9 @@ class Follower:
 
     def __init__(
         self,
-        client: Client,
+        client: RpcClient,
         recorder: Recorder,
-        setting: Setting,
+        setting: ClientContext,
         span: tuple[str, str],
         *,
         scribe: bool = False,

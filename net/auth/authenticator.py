@@ -28,7 +28,7 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from ..world import Clock
 from .tokens import SWEEP_SECONDS, TokenProvider
 
-__all__ = ["Call", "Credentials", "Guard", "GuardedMember", "credentials", "in_auths_words"]
+__all__ = ["Authenticator", "Call", "Credentials", "GuardedMember", "credentials", "in_auths_words"]
 
 Done: TypeAlias = Callable[[Any], None]
 Check: TypeAlias = Callable[[AuthStore, Identity], "RpcError | None"]
@@ -77,7 +77,7 @@ def in_auths_words(error: RpcError) -> RpcError:
     return RpcRejected(Status.UNKNOWN, error.message.replace("etcdserver: ", "auth: ", 1))
 
 
-class Guard:
+class Authenticator:
     """Args: ``client_cert_auth``: a client's certificate names its user when there is no token."""
 
     def __init__(

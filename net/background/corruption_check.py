@@ -24,7 +24,7 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.errors import Corruption
-from tercet.core.machine import Alarm, Command, Machine, Outcome
+from tercet.core.machine import Alarm, ApplyResult, Command, Machine
 from tercet.core.mvcc.hashing import hash_in_pages
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import RpcError, Status
@@ -68,7 +68,7 @@ class _Member(Protocol):
 
     async def call_member(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes: ...
 
-    async def propose_and_wait(self, kind: int, payload: bytes) -> Outcome: ...
+    async def propose_and_wait(self, kind: int, payload: bytes) -> ApplyResult: ...
 
     async def wait_read_point(self) -> None: ...
 

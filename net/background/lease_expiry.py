@@ -21,7 +21,7 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.lease.deadlines import Deadlines
-from tercet.core.machine import Command, Machine, Outcome
+from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.raft.types import SoftState
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
@@ -29,7 +29,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..world import World
 
-__all__ = ["LeaseKeeper", "LeaseMember"]
+__all__ = ["LeaseExpirer", "LeaseMember"]
 
 _SWEEP_SECONDS = 0.5
 _SWEEP_SECONDS_MIN = 0.05
@@ -53,14 +53,14 @@ class LeaseMember(Protocol):
         self,
         kind: int,
         payload: bytes,
-        done: Callable[[Outcome | RpcError], None],
+        done: Callable[[ApplyResult | RpcError], None],
         deadline: float | None = None,
     ) -> None: ...
 
     def read_index(self, done: Callable[[RpcError | None], None], deadline: float | None = None) -> None: ...
 
 
-class LeaseKeeper:
+class LeaseExpirer:
     """Counts the leases of one member while it leads, and answers how long they last.
 
     Args:
@@ -225,9 +225,9 @@ class LeaseKeeper:
         if lease_id in self._member.machine.lessor:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
-    def _expiry_done(self, lease_id: int, term: int) -> Callable[[Outcome | RpcError], None]:
-        def done(outcome: Outcome | RpcError) -> None:
-            ended = isinstance(outcome, Outcome) and outcome.error is None
+    def _expiry_done(self, lease_id: int, term: int) -> Callable[[ApplyResult | RpcError], None]:
+        def done(outcome: ApplyResult | RpcError) -> None:
+            ended = isinstance(outcome, ApplyResult) and outcome.error is None
             self.expired += ended
             if self._term != term:
                 return
@@ -259,7 +259,7 @@ class LeaseKeeper:
         self._checkpointing.update(dict.fromkeys(leases))
         term = self._term
 
-        def done(_: Outcome | RpcError) -> None:
+        def done(_: ApplyResult | RpcError) -> None:
             if self._term == term:
                 for lease_id in leases:
                     self._checkpointing.pop(lease_id, None)
@@ -276,8 +276,8 @@ class LeaseKeeper:
         finished = trio.Event()
         failed: list[RpcError] = []
 
-        def done(outcome: Outcome | RpcError) -> None:
-            error = outcome.error if isinstance(outcome, Outcome) else outcome
+        def done(outcome: ApplyResult | RpcError) -> None:
+            error = outcome.error if isinstance(outcome, ApplyResult) else outcome
             if error is not None:
                 failed.append(error)
             finished.set()

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from tercet.core.lease.deadlines import Deadlines
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.timestamps import SECOND
 from tercet.core.v2.values import Event, Expiry
@@ -133,11 +133,11 @@ class V2Expiry:
             expiry = Expiry(int(self._clock.wall() * SECOND), tuple(due))
             self._node.propose(Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), self._done(due))
 
-    def _done(self, due: Sequence[tuple[str, int]]) -> Callable[[Outcome | RpcError], None]:
-        def done(outcome: Outcome | RpcError) -> None:
+    def _done(self, due: Sequence[tuple[str, int]]) -> Callable[[ApplyResult | RpcError], None]:
+        def done(outcome: ApplyResult | RpcError) -> None:
             for path, _end in due:
                 self._proposed.pop(path, None)
-            if isinstance(outcome, Outcome) and outcome.error is None:
+            if isinstance(outcome, ApplyResult) and outcome.error is None:
                 self._changed.set()
             else:
                 self._refused = True

@@ -20,7 +20,7 @@ from tercet.core.wire.proto import internal_pb2 as internal
 
 from ..world import World
 
-__all__ = ["ClusterMember", "VersionWatch", "call_other_members"]
+__all__ = ["ClusterMember", "VersionMonitor", "call_other_members"]
 
 _METHOD = "version"
 _CALL_SECONDS = 1.0
@@ -60,7 +60,7 @@ async def call_other_members(member: ClusterMember, method: str) -> dict[int, by
     return responses
 
 
-class VersionWatch:
+class VersionMonitor:
     """Moves the cluster's version while this member leads.
 
     Args:

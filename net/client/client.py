@@ -12,33 +12,33 @@ import trio
 from .conflict import Conflict, write_if
 from .encoding import encode, span_of
 from .lease import Lease, open_lease
-from .observe import Views
+from .observe import Observer
 from .recipes.barrier import open_barrier
 from .recipes.election import Election
-from .recipes.mutex import Held, Line
+from .recipes.mutex import LockHandle, WaitQueue
 from .recipes.queue import Queue
 from .recipes.registry import Registry
-from .rpc.client import Client
+from .rpc.client import RpcClient
 from .rpc.values import Compare, Put
 from .state_machines import call_machine
 from .transaction import Transaction, run_transaction
-from .txn_builder import Outcome, Step, run_txn
+from .txn_builder import TxnOp, TxnResult, run_txn
 from .values import KeyValue, Listing, key_value_of
-from .watch import Changes
+from .watch import WatchStream
 
 if TYPE_CHECKING:
     from tercet.core.statemachine.declare import Method
 
-    from ..real.asyncio_bridge import Visit
+    from ..real.asyncio_bridge import AsyncioScope
 
-__all__ = ["Database"]
+__all__ = ["Client"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
 Result = TypeVar("Result")
 
 
-class Database:
+class Client:
     """A cluster's keys; made by ``connect``, for ``async with``. Any number of tasks may use it at once.
 
     Keys and values are text or bytes. Questions are linearizable: they see every write that was answered
@@ -53,24 +53,24 @@ class Database:
         assert await db.delete(prefix="greet") == 1
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: RpcClient) -> None:
         self._unentered = client
         self._entered = False
-        self._visit: Visit | None = None
+        self._visit: AsyncioScope | None = None
 
     @property
-    def _client(self) -> Client:
+    def _client(self) -> RpcClient:
         if not self._entered:
             raise RuntimeError("not connected: use it inside of `async with tercet.connect(...) as db:`")
         return self._unentered
 
-    async def __aenter__(self) -> Database:
+    async def __aenter__(self) -> Client:
         if not trio.lowlevel.in_trio_run():
-            from ..real.asyncio_bridge import Visit  # only here: programs on Trio never need it
+            from ..real.asyncio_bridge import AsyncioScope  # only here: programs on Trio never need it
 
-            self._visit = Visit(self)
+            self._visit = AsyncioScope(self)
             self._unentered.ping_application = self._visit.thread.ping
-            return cast("Database", await self._visit.__aenter__())
+            return cast("Client", await self._visit.__aenter__())
         await self._unentered.__aenter__()
         self._entered = True
         try:
@@ -98,7 +98,7 @@ class Database:
         *,
         lease: Lease | None = None,
         if_revision: int | None = None,
-        held: Held | None = None,
+        held: LockHandle | None = None,
         repeatable: bool = False,
     ) -> int:
         """Set a key; the revision at which it was done.
@@ -164,7 +164,7 @@ class Database:
 
     def watch(
         self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, since: int | None = None
-    ) -> Changes[AnyStr]:
+    ) -> WatchStream[AnyStr]:
         """Return the changes of a key, or of all keys with a prefix, each exactly once and in order.
 
         Args:
@@ -182,9 +182,9 @@ class Database:
             track_progress=True,
             seen_revision=since or 0,
         )
-        return Changes(watch, read)
+        return WatchStream(watch, read)
 
-    def views(self, *, prefix: AnyStr) -> Views[dict[AnyStr, AnyStr]]:
+    def views(self, *, prefix: AnyStr) -> Observer[dict[AnyStr, AnyStr]]:
         """All keys that begin with ``prefix`` with their values, and again each time that they have changed.
 
         For settings and tables that a program follows; see ``watch`` for every single change.
@@ -195,11 +195,11 @@ class Database:
             found = await self.range(prefix=prefix)
             return found.as_dict(), found.revision
 
-        return Views(self._client, span, look)
+        return Observer(self._client, span, look)
 
     async def txn(
-        self, *, when: Sequence[Compare] = (), then: Sequence[Step] = (), otherwise: Sequence[Step] = ()
-    ) -> Outcome:
+        self, *, when: Sequence[Compare] = (), then: Sequence[TxnOp] = (), otherwise: Sequence[TxnOp] = ()
+    ) -> TxnResult:
         """Do ``then`` if all conditions hold, else ``otherwise``, at one revision.
 
         Conditions and operations are made from keys: ``Key("a").value == "1"``, ``Key("a").put("2")``.
@@ -207,7 +207,7 @@ class Database:
         return await run_txn(self._client, when, then, otherwise)
 
     async def transaction(
-        self, function: Callable[[Transaction], Awaitable[Result]], *, held: Held | None = None
+        self, function: Callable[[Transaction], Awaitable[Result]], *, held: LockHandle | None = None
     ) -> Result:
         """Run a function that reads and writes, as if nobody else did meanwhile; what it returns.
 
@@ -236,7 +236,7 @@ class Database:
 
     def lock(
         self, name: str | bytes, *, ttl: int = 5, wait: float | None = None
-    ) -> AbstractAsyncContextManager[Held]:
+    ) -> AbstractAsyncContextManager[LockHandle]:
         """Hold a lock while the body runs.
 
         Args:
@@ -250,13 +250,13 @@ class Database:
                 not confirm at exit, within the client's timeout, that the lock was still held.
             NotAcquired: Others held it for all of ``wait``; the body did not run.
         """
-        return Line(self._client, name).hold(b"", ttl, wait)
+        return WaitQueue(self._client, name).hold(b"", ttl, wait)
 
     def semaphore(
         self, name: str | bytes, size: int, *, ttl: int = 5, wait: float | None = None
-    ) -> AbstractAsyncContextManager[Held]:
+    ) -> AbstractAsyncContextManager[LockHandle]:
         """As ``lock``, for up to ``size`` holders at a time; all must say the same size."""
-        return Line(self._client, name, size).hold(b"", ttl, wait)
+        return WaitQueue(self._client, name, size).hold(b"", ttl, wait)
 
     def barrier(self, name: str | bytes, parties: int, *, ttl: int = 5) -> AbstractAsyncContextManager[int]:
         """Begin the body together with others, and go on after it together.

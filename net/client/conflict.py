@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from tercet.core.errors import Rejected
 
 from .encoding import decode
-from .recipes.mutex import Held, owned_key
-from .rpc.client import Client
+from .recipes.mutex import LockHandle, owned_key
+from .rpc.client import RpcClient
 from .rpc.values import Compare, Get, GetResult, Operation
 
 __all__ = ["Conflict", "write_if"]
@@ -27,10 +27,10 @@ class Conflict(Rejected):
 
 
 async def write_if(
-    client: Client,
+    client: RpcClient,
     conditions: Sequence[Compare],
     operations: Sequence[Operation],
-    held: Held | None,
+    held: LockHandle | None,
     *,
     repeatable: bool = False,
 ) -> int:

@@ -1,12 +1,12 @@
-"""From an address to a ``Database``, in whichever world the caller lives."""
+"""From an address to a ``Client``, in whichever world the caller lives."""
 
 from __future__ import annotations
 
 from ..real.client_world import quiet_world
 from ..tls.settings import ClientTls
 from ..world import CURRENT_WORLD, World
-from .client import Database
-from .rpc.client import Client
+from .client import Client
+from .rpc.client import RpcClient
 
 __all__ = ["connect"]
 
@@ -22,7 +22,7 @@ def connect(
     cert: str = "",
     key: str = "",
     world: World | None = None,
-) -> Database:
+) -> Client:
     """Connect to a cluster, for ``async with``, on Trio or asyncio.
 
     Example::
@@ -50,4 +50,4 @@ def connect(
     urls = [part.strip() for part in given.split(",") if part.strip()]
     login = (user, password) if user else None
     tls = ClientTls(ca_file=cacert, cert_file=cert, key_file=key) if cacert or cert else None
-    return Database(Client(world, urls, request_timeout=timeout, tls=tls, login=login))
+    return Client(RpcClient(world, urls, request_timeout=timeout, tls=tls, login=login))

@@ -21,7 +21,7 @@ from tercet.core.statemachine.definition import Definition, definition_of
 from ..cli.server.command_line import parse
 from ..command_hints import command
 from ..config import MemberConfig
-from ..member import Running, run_member
+from ..member import RunningMember, run_member
 from ..proxies.v2.server import starts_as_proxy
 from ..real.member_world import member_world
 from ..real.stuck_calls import log_stuck_calls
@@ -29,7 +29,7 @@ from ..startup.recovery_hints import describe, way_out
 from ..startup.state_machine_loader import find_machines
 from ..tasks import beside
 from ..world import CURRENT_WORLD, World
-from .client import Database
+from .client import Client
 from .rpc.in_process import LocalClient
 
 __all__ = ["MemberStopped", "member"]
@@ -60,7 +60,7 @@ async def member(
     user: str = "",
     password: str = "",
     **flags: object,
-) -> AsyncIterator[Database]:
+) -> AsyncIterator[Client]:
     """Run a member of a cluster in this program, for ``async with``, on Trio; gives a client of its own.
 
     The body begins when the member has caught up with a leader, and in a new cluster with ``machines`` when
@@ -109,7 +109,7 @@ async def member(
                 own.world, running.methods, own.config.advertise_client_urls,
                 request_timeout=timeout, login=(user, password) if user else None,
             )  # fmt: skip
-            async with Database(client) as db:
+            async with Client(client) as db:
                 try:
                     yield db
                 except Exception as error:
@@ -171,19 +171,19 @@ class _Own:
         self.world = world
         self.config = config
         self._words = words
-        self._running: Running | None = None
+        self._running: RunningMember | None = None
         self._ready = trio.Event()
         #: A new cluster's machines can be called once all its members have come.
         self._waits_for_all = bool(config.machines) and not world.disk.exists(config.log_folder)
 
-    async def begun(self) -> Running:
+    async def begun(self) -> RunningMember:
         """Wait until the member is ready and has a state at least as new as before its restart."""
         await self._ready.wait()
         assert self._running is not None
         await self._running.ready.wait()
         return self._running
 
-    def started(self, value: Running | None = None) -> None:
+    def started(self, value: RunningMember | None = None) -> None:
         """See ``trio.TaskStatus``."""
         assert value is not None
         self._running = value

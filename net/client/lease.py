@@ -13,7 +13,7 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcRejected
 
 from ..world import Clock
-from .rpc.client import Client
+from .rpc.client import RpcClient
 from .rpc.errors import Unreachable
 from .rpc.lease import KeepAlive, trusted_until
 from .rpc.retry import RETRY_SECONDS
@@ -70,8 +70,8 @@ class Lease:
 
 
 @asynccontextmanager
-async def open_lease(client: Client, ttl: int) -> AsyncIterator[Lease]:
-    """Grant a lease and keep it alive while the body runs; see ``Database.lease``."""
+async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
+    """Grant a lease and keep it alive while the body runs; see ``Client.lease``."""
     if not isinstance(ttl, int) or ttl < 1:
         raise ValueError(f"need a ttl of whole seconds >= 1, got {ttl!r}")
     clock = client.world.clock
@@ -97,7 +97,7 @@ async def open_lease(client: Client, ttl: int) -> AsyncIterator[Lease]:
 
 @asynccontextmanager
 async def hold_by_lease(
-    client: Client, ttl: int, gain: Callable[[Lease], Awaitable[Gain]], until: float = inf
+    client: RpcClient, ttl: int, gain: Callable[[Lease], Awaitable[Gain]], until: float = inf
 ) -> AsyncIterator[Gain]:
     """Hold while the body runs what ``gain`` waits for with a lease.
 
@@ -126,7 +126,7 @@ async def hold_by_lease(
             await clock.sleep(RETRY_SECONDS)
 
 
-async def _say_goodbye(client: Client, lease_id: int) -> bool:
+async def _say_goodbye(client: RpcClient, lease_id: int) -> bool:
     """Revoke the lease, so that waiters need not wait for it to expire. Return False if it was gone."""
     with trio.CancelScope(shield=True), client.world.clock.timeout(GOODBYE_SECONDS):
         try:

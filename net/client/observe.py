@@ -9,17 +9,17 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError, Status
 
 from .encoding import Span
-from .rpc.channel import Calls
-from .rpc.client import Client
+from .rpc.channel import GrpcChannel
+from .rpc.client import RpcClient
 from .rpc.errors import Compacted, NotProcessed, Unreachable
 from .rpc.retry import RETRY_SECONDS
 
-__all__ = ["Views"]
+__all__ = ["Observer"]
 
 View = TypeVar("View")
 
 
-class Views(Generic[View]):
+class Observer(Generic[View]):
     """The present state and each later one, for ``async for``.
 
     A slow reader skips intermediate states, but never the latest one. While the cluster is unreachable the
@@ -39,15 +39,17 @@ class Views(Generic[View]):
         look: Reads the state and tells its revision.
     """
 
-    def __init__(self, client: Client, span: Span, look: Callable[[], Awaitable[tuple[View, int]]]) -> None:
+    def __init__(
+        self, client: RpcClient, span: Span, look: Callable[[], Awaitable[tuple[View, int]]]
+    ) -> None:
         self._client = client
         self._span = span
         self._look = look
         self._last: list[View] = []  # what was told, if anything
         #: The revision of the last read and the connection that was current before it; None: read again.
-        self._read_at: tuple[int, Calls] | None = None
+        self._read_at: tuple[int, GrpcChannel] | None = None
 
-    def __aiter__(self) -> Views[View]:
+    def __aiter__(self) -> Observer[View]:
         return self
 
     async def __anext__(self) -> View:
@@ -70,7 +72,7 @@ class Views(Generic[View]):
                     self._last = [view]
                     return view
 
-    async def _change(self, revision: int, connection: Calls) -> None:
+    async def _change(self, revision: int, connection: GrpcChannel) -> None:
         """Wait until a key may have changed since the read at ``revision``.
 
         The revision is valid only on the same connection: another one may lead to a restored cluster.

@@ -13,13 +13,13 @@ from tercet.core.statemachine.declare import Method
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .rpc.batcher import CALL
-from .rpc.client import Client
+from .rpc.client import RpcClient
 
 __all__ = ["call_machine"]
 
 
 async def call_machine(
-    client: Client, method: Method[..., Any] | str, args: Sequence[Any], named: Mapping[str, Any]
+    client: RpcClient, method: Method[..., Any] | str, args: Sequence[Any], named: Mapping[str, Any]
 ) -> Any:
     """Call a method, given as such or as ``machine.method``; what it returned."""
     if isinstance(method, Method):

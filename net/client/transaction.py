@@ -16,8 +16,8 @@ from tercet.core.rpc_errors import COMPACTED, TOO_MANY_OPERATIONS, RpcError
 from .conflict import Conflict, write_if
 from .encoding import encode, reader_of, span_of
 from .lease import Lease
-from .recipes.mutex import Held
-from .rpc.client import Client
+from .recipes.mutex import LockHandle
+from .rpc.client import RpcClient
 from .rpc.values import Compare, Delete, GetResult, Operation, Put
 from .values import Listing, key_value_of
 
@@ -30,7 +30,7 @@ PAUSE_SECONDS_MAX: Final = 0.05
 
 
 class Transaction:
-    """What a function that ``Database.transaction`` runs sees of the cluster.
+    """What a function that ``Client.transaction`` runs sees of the cluster.
 
     Example::
 
@@ -42,7 +42,7 @@ class Transaction:
         assert await db.transaction(visit) == 1
     """
 
-    def __init__(self, client: Client, held: Held | None) -> None:
+    def __init__(self, client: RpcClient, held: LockHandle | None) -> None:
         self._client = client
         self._held = held
         self._revision = 0  # of all reads; 0: nothing was read yet
@@ -105,9 +105,9 @@ class Transaction:
 
 
 async def run_transaction(
-    client: Client, function: Callable[[Transaction], Awaitable[Result]], held: Held | None
+    client: RpcClient, function: Callable[[Transaction], Awaitable[Result]], held: LockHandle | None
 ) -> Result:
-    """Run ``function`` until nobody has changed what it read; see ``Database.transaction``."""
+    """Run ``function`` until nobody has changed what it read; see ``Client.transaction``."""
     clock, chance = client.world.clock, client.world.rng.stream("transactions")
     for attempt in range(ATTEMPTS_MAX):
         transaction = Transaction(client, held)

@@ -7,14 +7,14 @@ from typing import Any, AnyStr, Generic, NamedTuple
 
 from .encoding import Reader, encode, reader_of
 from .lease import Lease
-from .rpc.client import Client
+from .rpc.client import RpcClient
 from .rpc.values import Compare, Delete, Get, GetResult, Operation, Put, Result
 from .values import key_value_of
 
-__all__ = ["Key", "Outcome", "Step", "run_txn"]
+__all__ = ["Key", "TxnOp", "TxnResult", "run_txn"]
 
 
-class Step(NamedTuple):
+class TxnOp(NamedTuple):
     """An operation of a transaction, and what makes its result."""
 
     operation: Operation
@@ -94,20 +94,20 @@ class Key(Generic[AnyStr]):
         """The condition that it is not there."""
         return self.version == 0
 
-    def put(self, value: str | bytes, *, lease: Lease | None = None) -> Step:
+    def put(self, value: str | bytes, *, lease: Lease | None = None) -> TxnOp:
         """Set it."""
-        return Step(Put(self._name, encode(value), lease.id if lease is not None else 0), self._read)
+        return TxnOp(Put(self._name, encode(value), lease.id if lease is not None else 0), self._read)
 
-    def get(self) -> Step:
+    def get(self) -> TxnOp:
         """Read it: the result is a ``KeyValue``, or None when it is not there."""
-        return Step(Get(self._name), self._read)
+        return TxnOp(Get(self._name), self._read)
 
-    def delete(self) -> Step:
+    def delete(self) -> TxnOp:
         """Delete it: the result is how many there were, 0 or 1."""
-        return Step(Delete(self._name), self._read)
+        return TxnOp(Delete(self._name), self._read)
 
 
-class Outcome:
+class TxnResult:
     """How a transaction went; true when all conditions held.
 
     Example::
@@ -132,19 +132,19 @@ class Outcome:
 
 
 async def run_txn(
-    client: Client, when: Sequence[Compare], then: Sequence[Step], otherwise: Sequence[Step]
-) -> Outcome:
-    """One transaction; see ``Database.txn``."""
+    client: RpcClient, when: Sequence[Compare], then: Sequence[TxnOp], otherwise: Sequence[TxnOp]
+) -> TxnResult:
+    """One transaction; see ``Client.txn``."""
     for condition in when:
         if not isinstance(condition, Compare):
             raise TypeError(f"need conditions such as Key('a').value == '1', got {condition!r}")
     for step in (*then, *otherwise):
-        if not isinstance(step, Step):
+        if not isinstance(step, TxnOp):
             raise TypeError(f"need operations such as Key('a').put('1'), got {step!r}")
     done = await client.txn(when, [step.operation for step in then], [step.operation for step in otherwise])
     steps = then if done.succeeded else otherwise
     results = tuple(_result(result, step.read) for result, step in zip(done.responses, steps, strict=True))
-    return Outcome(done.succeeded, done.header.revision, results)
+    return TxnResult(done.succeeded, done.header.revision, results)
 
 
 def _result(result: Result, read: Reader[Any]) -> object:

@@ -10,10 +10,10 @@ from .encoding import Reader
 from .rpc.watch import Watch
 from .values import Event, event_of
 
-__all__ = ["Changes"]
+__all__ = ["WatchStream"]
 
 
-class Changes(Generic[AnyStr]):
+class WatchStream(Generic[AnyStr]):
     """The changes of some keys, for ``async for``; it goes on by itself after a lost connection.
 
     With ``async with`` around it the watch stands before the body begins, and ends with it. Without, it
@@ -33,7 +33,7 @@ class Changes(Generic[AnyStr]):
         self._read: Reader[AnyStr] = read
         self._waiting: deque[Event[AnyStr]] = deque()
 
-    async def __aenter__(self) -> Changes[AnyStr]:
+    async def __aenter__(self) -> WatchStream[AnyStr]:
         await self._watch.__aenter__()
         return self
 
@@ -42,7 +42,7 @@ class Changes(Generic[AnyStr]):
     ) -> None:
         await self._watch.__aexit__(kind, error, trace)
 
-    def __aiter__(self) -> Changes[AnyStr]:
+    def __aiter__(self) -> WatchStream[AnyStr]:
         return self
 
     async def __anext__(self) -> Event[AnyStr]:

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
-from tercet.core.machine import Machine, Outcome
+from tercet.core.machine import ApplyResult, Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.raft.types import Entry, EntryKind
 from tercet.core.rpc_errors import RpcError
@@ -30,8 +30,8 @@ CHUNK_EVENTS: Final = 2048
 #: ... or carried out so many calls to machines of users, several in an entry.
 CHUNK_CALLS: Final = 2048
 
-#: Receives the result of a proposal. An ``Outcome`` means that the entry is committed and durable here.
-Done: TypeAlias = Callable[[Outcome | RpcError], None]
+#: Receives the result of a proposal. An ``ApplyResult`` means that the entry is committed and durable here.
+Done: TypeAlias = Callable[[ApplyResult | RpcError], None]
 Subscriber: TypeAlias = Callable[[Sequence[Any], int], None]
 #: Gets events, and whether they were in the log at the start: then their time is not now.
 V2Subscriber: TypeAlias = Callable[[Sequence[V2Event], bool], None]
@@ -58,7 +58,7 @@ class Applier:
         self._member_id = member_id
         self._replayed = replayed  # 0 once they are applied
         self._queue: deque[Entry] = deque()
-        self._long: Steps[Outcome] | None = None  # what is left to do of the first entry in the queue
+        self._long: Steps[ApplyResult] | None = None  # what is left to do of the first entry in the queue
 
     @property
     def has_begun(self) -> bool:
@@ -110,7 +110,7 @@ class Applier:
         ):
             entry = queue[0]
             result = begin(entry) if self._long is None else self._long
-            if type(result) is not Outcome:
+            if type(result) is not ApplyResult:
                 outcome = self._go_on(result)  # type: ignore[arg-type]  # steps
                 if outcome is None:
                     break
@@ -145,13 +145,13 @@ class Applier:
         for subscriber in self.v2_subscribers:
             subscriber(events, self._replayed > 0)
 
-    def _go_on(self, steps: Steps[Outcome]) -> Outcome | None:
+    def _go_on(self, steps: Steps[ApplyResult]) -> ApplyResult | None:
         """Do a step of the first entry; its outcome when that was the last one."""
         try:
             next(steps)
         except StopIteration as end:
             self._long = None
-            outcome: Outcome = end.value
+            outcome: ApplyResult = end.value
             return outcome
         self._long = steps
         return None

@@ -11,14 +11,14 @@ from typing import Final
 
 from tercet.core.raft.types import AppendRequest, HeartbeatRequest, Message
 
-__all__ = ["Notices"]
+__all__ = ["CommitNotifier"]
 
 #: The leader's own: one holds the notice, before the second the clients are heard that were answered, and ask
 #: again; the third takes their requests at the latest.
 TURNS: Final = 3
 
 
-class Notices:
+class CommitNotifier:
     """What is held back, the newest for each follower."""
 
     def __init__(self) -> None:

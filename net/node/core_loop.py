@@ -48,14 +48,14 @@ from tercet.core.rpc_errors import RpcError
 
 from ..world import World
 from .apply import Applier
-from .commit_notify import Notices
-from .disk_monitor import DiskWatch
-from .install_snapshot import Installing
+from .commit_notify import CommitNotifier
+from .disk_monitor import DiskMonitor
+from .install_snapshot import SnapshotInstaller
 from .interfaces import Outbox, Snapshots
-from .persist import Durable, LogStorage, Persister
-from .proposal_queue import Proposing
-from .read_index import Reads
-from .wakeup import Bed
+from .persist import LogStorage, Persister, WalBatch
+from .proposal_queue import ProposalQueue
+from .read_index import ReadIndexQueue
+from .wakeup import Waker
 
 __all__ = ["CoreLoop", "Limits"]
 
@@ -134,12 +134,12 @@ class CoreLoop:
         self._hurry = True  # just started: a sole voter need not wait for an election
         self._members_version = -1
         self._applier = Applier(machine, member_id, state.log.last_index)
-        self._reads = Reads(incarnation << 40)
+        self._reads = ReadIndexQueue(incarnation << 40)
         self._sequence = incarnation << 40
-        self._proposing = Proposing(member_id, self._applier, limits.propose_bytes)
+        self._proposing = ProposalQueue(member_id, self._applier, limits.propose_bytes)
         self._persister = Persister(storage, self._on_durable)
-        self.disk_watch = DiskWatch(world.probe, self._persister, tick_seconds)
-        self._installing = Installing(world.clock, self._persister)
+        self.disk_watch = DiskMonitor(world.probe, self._persister, tick_seconds)
+        self._installing = SnapshotInstaller(world.clock, self._persister)
         self._now = world.clock.monotonic()
         self._latest = self._now + limits.request_timeout  # the deadline of what is asked now
         self._room = limits.max_request_bytes  # bytes a proposal may have now; -1: none is taken
@@ -148,16 +148,16 @@ class CoreLoop:
         self._stopped = False
         self._lease = state.config.read_only_lease
         self._ticked_until = self._now  # what the newest tick stands for, or earlier
-        self._bed = Bed()
+        self._bed = Waker()
         # The mailbox, besides proposals and reads.
         self._tick_due = False
-        self._durable: list[Durable] = []
+        self._durable: list[WalBatch] = []
         self._inbox: list[Message] = []
         self._events: list[Event] = []  # what drivers report
         # Gathered during a turn.
         self._send: list[Message] = []
         self._soft_state: SoftState | None = None
-        self._notices = Notices()
+        self._notices = CommitNotifier()
 
     def deliver(self, messages: tuple[Message, ...]) -> None:
         """Take messages from a peer; those beyond the inbox's bound are dropped."""
@@ -412,7 +412,7 @@ class CoreLoop:
 
     # The disk.
 
-    def _on_durable(self, batch: Durable) -> None:
+    def _on_durable(self, batch: WalBatch) -> None:
         self._durable.append(batch)
         if self._bed.task is not None:
             self._bed.wake()

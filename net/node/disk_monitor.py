@@ -12,22 +12,22 @@ from __future__ import annotations
 from typing import Final
 
 from ..world import Probe
-from .persist import Durable, Persister
+from .persist import Persister, WalBatch
 
-__all__ = ["LATE_SECONDS", "DiskWatch"]
+__all__ = ["LATE_SECONDS", "DiskMonitor"]
 
 #: A disk that has not confirmed a write for so long is told of, and again each time that doubles.
 LATE_SECONDS: Final = 3.0
 
 
-class DiskWatch:
+class DiskMonitor:
     """Watches the writes of one member's log."""
 
     def __init__(self, probe: Probe, persister: Persister, tick_seconds: float) -> None:
         self._probe = probe
         self._persister = persister
         self._tick_seconds = tick_seconds
-        self._write: Durable | None = None  # that was under way at the last tick
+        self._write: WalBatch | None = None  # that was under way at the last tick
         self._due = LATE_SECONDS
         #: For how many seconds the disk has owed the confirmation of one write.
         self.silence = 0.0

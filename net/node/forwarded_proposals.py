@@ -13,7 +13,7 @@ from tercet.core.raft.types import ConfChange, Event, Propose, ProposeConfChange
 
 from .interfaces import COMMAND_HEADER
 
-__all__ = ["Forwarded", "proposer_of"]
+__all__ = ["ForwardedProposals", "proposer_of"]
 
 KEPT_SECONDS: Final = 5.0
 KEPT_MAX: Final = 10_000
@@ -27,7 +27,7 @@ def proposer_of(data: bytes) -> tuple[int, int]:
     return int(member), int(sequence)
 
 
-class Forwarded:
+class ForwardedProposals:
     """What is kept for others by member ``member_id``."""
 
     def __init__(self, member_id: int) -> None:

@@ -16,13 +16,13 @@ from tercet.core.raft.types import SnapshotMeta
 from ..world import Clock
 from .persist import Persister
 
-__all__ = ["Installing"]
+__all__ = ["SnapshotInstaller"]
 
 #: How often is looked whether the log is at rest.
 POLL_SECONDS: Final = 0.001
 
 
-class Installing:
+class SnapshotInstaller:
     """One installation is wanted at a time: the core asks for no other before it has heard of this one."""
 
     def __init__(self, clock: Clock, persister: Persister) -> None:

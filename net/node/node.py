@@ -27,8 +27,8 @@ from .persist import LogStorage
 from .read_index import Done as ReadDone
 
 if TYPE_CHECKING:
-    from ..storage.committer import Keeper
-    from ..telemetry.flight_recorder import Recorder
+    from ..storage.committer import Committer
+    from ..telemetry.flight_recorder import FlightRecorder
 
 __all__ = ["CALL_SECONDS", "Limits", "MemberView", "Node"]
 
@@ -72,9 +72,9 @@ class Node(CoreLoop):
         #: Bytes of the database on the disk, and how many of them are in use; set by who builds the member.
         self.database_size: Callable[[], tuple[int, int]] = _nothing_on_disk
         #: Who keeps the applied state on disk; None: nobody.
-        self.keeper: Keeper | None = None
+        self.keeper: Committer | None = None
         #: What the core did lately; None: nobody records it.
-        self.recorder: Recorder | None = None
+        self.recorder: FlightRecorder | None = None
         #: Set by the ``StartupGate`` once clients may be served from ``machine``.
         self.serves_clients = False
         #: What other members may call here (``call_leader``), by method.

@@ -14,9 +14,9 @@ from typing import Protocol
 
 from tercet.core.raft.types import Entry, HardState, Message
 
-from .wakeup import Bed
+from .wakeup import Waker
 
-__all__ = ["Durable", "LogStorage", "Persister"]
+__all__ = ["LogStorage", "Persister", "WalBatch"]
 
 
 class LogStorage(Protocol):
@@ -25,7 +25,7 @@ class LogStorage(Protocol):
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None: ...
 
 
-class Durable:
+class WalBatch:
     """One batch: the newest hard state, a contiguous run of entries, and the messages that wait for both.
 
     ``term`` is the core's term when the last of it was owed.
@@ -51,13 +51,13 @@ class Durable:
 class Persister:
     """Orders WAL writes. Calls ``durable(batch)`` once per batch, in order, after its fsync has returned."""
 
-    def __init__(self, storage: LogStorage, durable: Callable[[Durable], None]) -> None:
+    def __init__(self, storage: LogStorage, durable: Callable[[WalBatch], None]) -> None:
         self._storage = storage
         self._durable = durable
-        self._next: Durable | None = None
-        self._bed = Bed()
+        self._next: WalBatch | None = None
+        self._bed = Waker()
         #: The batch whose fsync has not returned yet; None: no write is in flight.
-        self.writing: Durable | None = None
+        self.writing: WalBatch | None = None
         #: While set nothing is written: the log is being replaced. What is owed waits.
         self.held = False
 
@@ -70,7 +70,7 @@ class Persister:
         """Add to the next batch what must become durable; ``term`` is the core's present one."""
         batch = self._next
         if batch is None:
-            batch = self._next = Durable()
+            batch = self._next = WalBatch()
         batch.term = term
         if hard_state is not None:
             batch.hard_state = hard_state

@@ -3,8 +3,9 @@
 The core takes proposals only when it knows a leader, and drops what it cannot take just then (leadership is
 being handed over; another change of members is under way). What it dropped did not happen and will not, so
 it waits here for the next try: the next tick or another leader. It is forgotten when its client has been
-answered, at its deadline at the latest. Other members' proposals that come back are kept in ``Forwarded``.
-What the core drops because too much waits for a majority already is refused at once (``refuse``).
+answered, at its deadline at the latest. Other members' proposals that come back are kept in
+``ForwardedProposals``. What the core drops because too much waits for a majority already is refused at once
+(``refuse``).
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from tercet.core.raft.types import ConfChange, Event, Propose, ProposeConfChange
 from tercet.core.rpc_errors import RpcError
 
 from .apply import Applier
-from .forwarded_proposals import Forwarded, proposer_of
+from .forwarded_proposals import ForwardedProposals, proposer_of
 
-__all__ = ["Proposing"]
+__all__ = ["ProposalQueue"]
 
 
-class Proposing:
+class ProposalQueue:
     """The proposals of member ``member_id``, whose clients wait in ``applier``.
 
     Args:
@@ -35,7 +36,7 @@ class Proposing:
         self._member_id = member_id
         self._applier = applier
         self._batch_bytes: Final = batch_bytes
-        self._forwarded = Forwarded(member_id)
+        self._forwarded = ForwardedProposals(member_id)
 
     @property
     def ready(self) -> bool:

@@ -15,7 +15,7 @@ from typing import Final
 from tercet.core.raft.types import ReadState
 from tercet.core.rpc_errors import RpcError
 
-__all__ = ["RETRY_SECONDS", "Reads"]
+__all__ = ["RETRY_SECONDS", "ReadIndexQueue"]
 
 RETRY_SECONDS: Final = 0.5
 ROUNDS_IN_FLIGHT: Final = 2
@@ -31,7 +31,7 @@ class _Round:
         self.asked_at = asked_at
 
 
-class Reads:
+class ReadIndexQueue:
     """The readers of one member. ``first_context`` starts a range that no earlier incarnation has used."""
 
     def __init__(self, first_context: int) -> None:

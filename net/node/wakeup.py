@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 import outcome
 import trio
 
-__all__ = ["NOTHING", "Bed", "Dormitory"]
+__all__ = ["NOTHING", "WaitList", "Waker"]
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ class _Nothing(outcome.Outcome[None]):
 NOTHING: Final = _Nothing()
 
 
-class Bed:
+class Waker:
     """A wait point for one task. ``task`` is the waiting task; if it is None, ``wake`` does nothing."""
 
     __slots__ = ("task",)
@@ -67,7 +67,7 @@ class Bed:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
 
-class Dormitory:
+class WaitList:
     """Where any number of tasks sleep until all are woken."""
 
     __slots__ = ("_tasks",)

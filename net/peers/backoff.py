@@ -6,7 +6,7 @@ from typing import Final
 
 from ..world import Clock
 
-__all__ = ["Outage"]
+__all__ = ["Backoff"]
 
 #: Seconds between two tries, at first and at most; each time they double.
 BACKOFF_FIRST: Final = 0.05
@@ -17,7 +17,7 @@ TOLD_SECONDS: Final = 5.0
 STEADY_SECONDS: Final = 1.0
 
 
-class Outage:
+class Backoff:
     """One peer's, from the first try that fails."""
 
     def __init__(self, clock: Clock) -> None:

@@ -25,16 +25,16 @@ from tercet.core.wire.peer import (
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
     MAGIC,
-    Answer,
     Batch,
     Call,
+    CallResponse,
     Frame,
     FrameDecoder,
     Hello,
+    HelloAck,
+    HelloReject,
     PeerProtocolError,
     Ping,
-    Refusal,
-    Welcome,
     encode,
 )
 
@@ -60,7 +60,7 @@ _TO_BE_CHECKED: Final = (AppendRequest, ProposeRequest, SnapshotRequest)
 HttpHandler = Callable[[Connection, bytes], Awaitable[None]]
 CallHandler = Callable[[str, bytes], Awaitable[bytes]]
 #: Whether a sender with these URLs may speak to us: None, or why not.
-Admission = Callable[[int, "tuple[str, ...]"], "Refusal | None"]
+Admission = Callable[[int, "tuple[str, ...]"], "HelloReject | None"]
 #: Serves a connection on which a member sends us a snapshot; raises ``PeerProtocolError``.
 SnapshotHandler = Callable[[int, Connection, FrameDecoder], Awaitable[None]]
 
@@ -171,13 +171,13 @@ class PeerServer:
         else:
             refusal = self._may(hello.sender, hello.peer_urls)
         if reason:
-            refusal = Refusal(reason)
+            refusal = HelloReject(reason)
         if refusal is not None:
             self._log("refused a peer", connection, refusal.reason)
             await connection.send_all(encode(refusal))
             return None
         self._strangers.pop(connection, None)
-        await connection.send_all(encode(Welcome(mine.member_id)))
+        await connection.send_all(encode(HelloAck(mine.member_id)))
         return hello
 
     async def _accepted_peer(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
@@ -292,7 +292,7 @@ class _Calls:
     async def _run(self, call: Call) -> None:
         try:
             payload = await self._handler(call.method, call.payload)
-            answer = Answer(call.number, 0, "", payload)
+            answer = CallResponse(call.number, 0, "", payload)
         except RpcError as error:
             answer = _refusal(call.number, error)
         except DecodeError:
@@ -334,5 +334,5 @@ def _is_change(data: bytes) -> bool:
     return not change.context or is_known_command(change.context)
 
 
-def _refusal(number: int, error: RpcError) -> Answer:
-    return Answer(number, int(error.code), error.message, b"", isinstance(error, RpcRejected))
+def _refusal(number: int, error: RpcError) -> CallResponse:
+    return CallResponse(number, int(error.code), error.message, b"", isinstance(error, RpcRejected))

@@ -22,11 +22,11 @@ from tercet.core.wire.peer import (
     FrameDecoder,
     PeerProtocolError,
     Row,
+    SnapshotAck,
     SnapshotChunk,
     SnapshotEnd,
-    SnapshotHeld,
     SnapshotOffer,
-    SnapshotTaken,
+    SnapshotResult,
     encode,
     rows_checksum,
 )
@@ -72,7 +72,7 @@ class _Partial:
             await connection.send_all(encode(frame))
 
     async def say_held(self, connection: Connection) -> None:
-        await self.say(connection, SnapshotHeld(self.offer.snapshot_id, self.chunks))
+        await self.say(connection, SnapshotAck(self.offer.snapshot_id, self.chunks))
 
     async def write(self) -> None:
         pending, self.pending = self.pending, []
@@ -206,15 +206,15 @@ class SnapshotReceiver:
         present.connection = connection
         return present
 
-    def _judge(self, offer: SnapshotOffer) -> SnapshotTaken | None:
+    def _judge(self, offer: SnapshotOffer) -> SnapshotResult | None:
         """What is to be said of an offer at once; None: it is wanted."""
         present = self._partial
         if offer == self._whole:  # the sender was cut off before it heard that
-            return SnapshotTaken("")
+            return SnapshotResult("")
         if present is not None and present.complete:
-            return SnapshotTaken("another snapshot is being installed")
+            return SnapshotResult("another snapshot is being installed")
         if present is not None and offer.request.term < present.offer.request.term:
-            return SnapshotTaken(f"a snapshot of term {present.offer.request.term} is being received")
+            return SnapshotResult(f"a snapshot of term {present.offer.request.term} is being received")
         return None
 
     async def _make_room(self, offer: SnapshotOffer) -> _Partial:
@@ -272,7 +272,7 @@ class SnapshotReceiver:
         if (end.chunks, end.checksum) != (partial.chunks, partial.checksum):
             probe.log("warn", "a received snapshot is not what was sent", sender=sender)
             self.forget()
-            await partial.say(connection, SnapshotTaken("the checksum of the snapshot does not match"))
+            await partial.say(connection, SnapshotResult("the checksum of the snapshot does not match"))
             return
         probe.count("etcd_network_snapshot_receive_success", From=sender)
         taken = self._world.clock.monotonic() - partial.began
@@ -281,4 +281,4 @@ class SnapshotReceiver:
         probe.point("snapshot.receive.whole")
         self._whole = offer
         self._deliver(offer.request)
-        await partial.say(connection, SnapshotTaken(""))
+        await partial.say(connection, SnapshotResult(""))

@@ -21,11 +21,11 @@ from tercet.core.wire.peer import (
     FrameDecoder,
     PeerProtocolError,
     Row,
+    SnapshotAck,
     SnapshotChunk,
     SnapshotEnd,
-    SnapshotHeld,
     SnapshotOffer,
-    SnapshotTaken,
+    SnapshotResult,
     encode,
     rows_checksum,
 )
@@ -64,7 +64,7 @@ class _Unreadable(Exception):
 OpenView = Callable[[int], "tuple[SnapshotMeta, BackendView]"]
 
 
-class Dialling(Protocol):
+class PeerDialer(Protocol):
     """What sending needs of ``net.peers.transport.Peers``."""
 
     async def open_for_snapshot(self, member_id: int) -> tuple[Connection, FrameDecoder]: ...
@@ -79,7 +79,7 @@ class SnapshotSender:
     """
 
     def __init__(
-        self, world: World, peers: Dialling, open_view: OpenView, report: Callable[[SnapshotSent], None]
+        self, world: World, peers: PeerDialer, open_view: OpenView, report: Callable[[SnapshotSent], None]
     ) -> None:
         self._world = world
         self._peers = peers
@@ -147,7 +147,7 @@ class _Sending:
     def __init__(
         self,
         world: World,
-        peers: Dialling,
+        peers: PeerDialer,
         request: SnapshotRequest,
         source: tuple[SnapshotMeta, BackendView],
         snapshot_id: int,
@@ -197,7 +197,7 @@ class _Sending:
 
     async def _over(self, connection: Connection, decoder: FrameDecoder) -> bool:
         """Send what the receiver lacks over this connection: whether it took it. Raises when that fails."""
-        verdict: SnapshotTaken | None = None
+        verdict: SnapshotResult | None = None
         broken: Exception | None = None
         async with trio.open_nursery() as nursery:
 
@@ -262,12 +262,12 @@ class _Sending:
         while not condition():
             await self._heard.wait()
 
-    async def _listen(self, connection: Connection, decoder: FrameDecoder) -> SnapshotTaken:
+    async def _listen(self, connection: Connection, decoder: FrameDecoder) -> SnapshotResult:
         """Hear how much the receiver holds, until its verdict; raises when it is silent or stands still."""
         held, since = -1, self._clock.monotonic()
         while self._clock.monotonic() - since < VERDICT_SECONDS:
             answer = await self._answer(connection, decoder)
-            if isinstance(answer, SnapshotTaken):
+            if isinstance(answer, SnapshotResult):
                 return answer
             if answer.chunks > held:
                 held, since = answer.chunks, self._clock.monotonic()
@@ -294,7 +294,7 @@ class _Sending:
         while self._window and self._window[0].number < held:
             self._window.popleft()
 
-    async def _answer(self, connection: Connection, decoder: FrameDecoder) -> SnapshotHeld | SnapshotTaken:
+    async def _answer(self, connection: Connection, decoder: FrameDecoder) -> SnapshotAck | SnapshotResult:
         """The newest of what the receiver says; raises when it says nothing for so long."""
         frames = []
         with self._clock.timeout(SILENCE_SECONDS):
@@ -302,7 +302,7 @@ class _Sending:
         if not frames:
             raise ConnectionAbortedError("the receiver fell silent or closed the connection")
         newest = frames[-1]
-        if not isinstance(newest, SnapshotHeld | SnapshotTaken):
+        if not isinstance(newest, SnapshotAck | SnapshotResult):
             raise PeerProtocolError(f"unexpected {type(newest).__name__} from the receiver of a snapshot")
         return newest
 

@@ -15,13 +15,13 @@ from tercet.core.wire.peer import FrameDecoder
 
 from ..world import Backend, BackendView, Connection, World
 from .snapshot_receive import SnapshotReceiver
-from .snapshot_send import Dialling, SnapshotSender
+from .snapshot_send import PeerDialer, SnapshotSender
 
 __all__ = ["SnapshotDriver"]
 
 
 class _Keeper(Protocol):
-    """What is needed of ``net.storage.committer.Keeper``."""
+    """What is needed of ``net.storage.committer.Committer``."""
 
     def lend(self, member_id: int) -> tuple[SnapshotMeta, BackendView]: ...
 
@@ -45,7 +45,7 @@ class SnapshotDriver:
         world: World,
         member_id: int,
         happen: Callable[[Event], None],
-        connections: Dialling,
+        connections: PeerDialer,
         keeper: _Keeper,
     ) -> None:
         self._probe = world.probe

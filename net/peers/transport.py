@@ -24,21 +24,21 @@ from tercet.core.wire.peer import (
     FORMAT_VERSION,
     FRAME_BYTES_MAX,
     MAGIC,
-    Answer,
     Call,
+    CallResponse,
     FrameDecoder,
     Hello,
+    HelloAck,
+    HelloReject,
     PeerProtocolError,
     Pong,
-    Refusal,
-    Welcome,
     encode,
     encode_batches,
 )
 
 from ..dial import Dialer
 from ..world import Connection, World
-from .backoff import Outage
+from .backoff import Backoff
 from .channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from .pings import PING_SECONDS, Pings
 from .v2_stats import Latency, Traffic
@@ -103,9 +103,9 @@ class _PendingCall:
 
     def __init__(self) -> None:
         self.finished = trio.Event()
-        self.answer: Answer | None = None
+        self.answer: CallResponse | None = None
 
-    def finish(self, answer: Answer | None) -> None:
+    def finish(self, answer: CallResponse | None) -> None:
         self.answer = answer
         self.finished.set()
 
@@ -261,7 +261,7 @@ class Peers:
     async def _keep_dialled(self, peer: Peer) -> None:
         clock = self._world.clock
         chance = self._world.rng.stream("peers")
-        outage = Outage(clock)
+        outage = Backoff(clock)
         while True:
             url, reason, refused = peer.next_url(), "timed out", False
             try:
@@ -311,11 +311,11 @@ class Peers:
         if scope.cancelled_caught or not frames:
             return None
         first = frames[0]
-        if isinstance(first, Refusal):
+        if isinstance(first, HelloReject):
             if first.removed:
                 self.on_removed()
             raise PeerProtocolError(f"it refuses us: {first.reason}")
-        if not isinstance(first, Welcome) or first.sender != peer.member_id:
+        if not isinstance(first, HelloAck) or first.sender != peer.member_id:
             raise PeerProtocolError("expected a welcome of the member that was dialled")
         decoder.bytes_max = FRAME_BYTES_MAX
         peer.reached()
@@ -372,7 +372,7 @@ class Peers:
     ) -> None:
         while frames := await read_frames(connection, decoder):
             for frame in frames:
-                if isinstance(frame, Answer):
+                if isinstance(frame, CallResponse):
                     pings.heard_at = self._world.clock.monotonic()
                     call = peer.calls.pop(frame.number, None)
                     if call is not None:

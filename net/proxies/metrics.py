@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from functools import partial
 
-from ..server.http.handlers import CHUNKED, Answer
+from ..server.http.handlers import CHUNKED, Response
 from ..telemetry.metrics import CONTENT_TYPE, Metrics
 from ..world import World
 
 __all__ = ["metrics_page"]
 
 
-async def metrics_page(world: World) -> Answer | None:
+async def metrics_page(world: World) -> Response | None:
     """What the proxy has counted; None in a simulation, which keeps numbers elsewhere."""
     metrics = getattr(world.probe, "metrics", None)
     if not isinstance(metrics, Metrics):
         return None
     text = await world.compute.run(partial(metrics.render, metrics.gather()))
-    return Answer(200, [("Content-Type", CONTENT_TYPE), CHUNKED], text)
+    return Response(200, [("Content-Type", CONTENT_TYPE), CHUNKED], text)

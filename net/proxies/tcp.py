@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from ..connection_limits import CLIENTS_MAX, Places
+from ..connection_limits import CLIENTS_MAX, ConnectionLimiter
 from ..dial import Address
 from ..world import Connection, Listener, World
 
@@ -52,7 +52,7 @@ class TcpProxy:
         self._world = world
         self._endpoints = [_Endpoint(address) for address in endpoints]
         self._retry_seconds = retry_seconds
-        self._places = Places(world, "client", most)
+        self._places = ConnectionLimiter(world, "client", most)
         self._turn = 0
 
     async def run(self, listener: Listener) -> None:

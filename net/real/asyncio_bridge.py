@@ -1,8 +1,8 @@
 """The asyncio bridge: the client runs on Trio in its own thread, and asyncio programs await it.
 
-A ``Shown`` is a proxy for an object that has async methods, is a scope or is an iterator. Plain values pass
-unchanged. The body of a scope runs on asyncio. If the scope is lost, the bridge cancels the task that runs
-the body and replaces the cancellation with the scope's error, like ``asyncio.timeout``.
+A ``AsyncioProxy`` is a proxy for an object that has async methods, is a scope or is an iterator. Plain
+values pass unchanged. The body of a scope runs on asyncio. If the scope is lost, the bridge cancels the task
+that runs the body and replaces the cancellation with the scope's error, like ``asyncio.timeout``.
 
 asyncio can cancel a task after the operation that it awaits has completed; Trio cannot. Therefore:
 
@@ -25,7 +25,7 @@ from typing import Any
 
 import trio
 
-__all__ = ["Visit"]
+__all__ = ["AsyncioScope"]
 
 
 class _BodyFailed(Exception):
@@ -184,10 +184,10 @@ def _is_live(kind: type) -> bool:
 def show(thread: TrioThread, value: Any) -> Any:
     """A value as asyncio may use it."""
     kind: type = type(value)
-    return Shown(thread, value) if _is_live(kind) else value
+    return AsyncioProxy(thread, value) if _is_live(kind) else value
 
 
-class Shown:
+class AsyncioProxy:
     """An asyncio proxy for an object of the Trio loop, with the same methods."""
 
     def __init__(self, thread: TrioThread, target: Any) -> None:
@@ -214,7 +214,7 @@ class Shown:
 
     def _hand_over(self, value: Any) -> Any:
         """An argument as Trio may use it."""
-        if isinstance(value, Shown):
+        if isinstance(value, AsyncioProxy):
             return value._target
         if not inspect.iscoroutinefunction(value):
             return value
@@ -230,7 +230,7 @@ class Shown:
         await operation.wait()
         return show(self._thread, operation.result())
 
-    def __aiter__(self) -> Shown:
+    def __aiter__(self) -> AsyncioProxy:
         return self
 
     async def __anext__(self) -> Any:
@@ -326,12 +326,12 @@ class _Scope:
                 raise
 
 
-class Visit:
+class AsyncioScope:
     """A Trio scope that is entered from asyncio, with its own Trio thread for as long as it lasts."""
 
     def __init__(self, target: Any) -> None:
         self.thread = TrioThread()
-        self._shown = Shown(self.thread, target)
+        self._shown = AsyncioProxy(self.thread, target)
 
     async def __aenter__(self) -> Any:
         self.thread.start()

@@ -22,7 +22,7 @@ import lmdb
 from tercet.core.errors import Corruption
 
 from ..world import Change
-from .row_checksum import SEAL_BYTES, Unsealed, seal, unseal
+from .row_checksum import SEAL_BYTES, ChecksumError, seal, unseal
 from .thread_pool import DiskThreads
 
 __all__ = ["OnDamage", "RealBackend"]
@@ -87,7 +87,7 @@ class _Environment:
         """What was stored under a key. Raises ``Corruption``: it has changed since then."""
         try:
             return unseal(key, stored)
-        except Unsealed:
+        except ChecksumError:
             bucket, _, rest = key.partition(_NAME_END)
             if self._on_damage is not None:
                 self._on_damage(bucket.decode(errors="replace"), rest)

@@ -10,7 +10,7 @@ from typing import Final
 
 import google_crc32c
 
-__all__ = ["SEAL_BYTES", "Unsealed", "seal", "unseal"]
+__all__ = ["SEAL_BYTES", "ChecksumError", "seal", "unseal"]
 
 _MARK: Final = 0xC1
 _HEAD: Final = Layout(">BI")
@@ -18,7 +18,7 @@ _HEAD: Final = Layout(">BI")
 SEAL_BYTES: Final = _HEAD.size
 
 
-class Unsealed(Exception):
+class ChecksumError(Exception):
     """A row is not what was written."""
 
 
@@ -34,8 +34,8 @@ def unseal(key: bytes, stored: memoryview) -> memoryview:
         Unsealed: key or value have changed since they were written.
     """
     if len(stored) < _HEAD.size or stored[0] != _MARK:
-        raise Unsealed
+        raise ChecksumError
     value = stored[_HEAD.size :]
     if google_crc32c.extend(google_crc32c.value(key), value) != _HEAD.unpack_from(stored)[1]:
-        raise Unsealed
+        raise ChecksumError
     return value

@@ -13,7 +13,7 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
-__all__ = ["TOLD_AT_ONCE", "Crowd"]
+__all__ = ["TOLD_AT_ONCE", "Fanout"]
 
 T = TypeVar("T")
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 TOLD_AT_ONCE: Final = 256
 
 
-class Crowd(Generic[T]):
+class Fanout(Generic[T]):
     """Those who are to be told. ``run`` must be running. Args: ``tell``: tells one; never raises."""
 
     def __init__(self, tell: Callable[[T], None]) -> None:

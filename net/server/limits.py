@@ -10,7 +10,7 @@ from tercet.core.wire.http2.limits import Http2Limits
 
 from ..config import UNBOUNDED_STREAMS, MemberConfig
 
-__all__ = ["FrontLimits", "front_limits"]
+__all__ = ["ServerLimits", "front_limits"]
 
 _KEEPALIVE_SECONDS_MIN = 1.0  # gRPC raises lower intervals to this
 _GRPC_PING_MIN_SECONDS = 300.0  # gRPC's default
@@ -19,7 +19,7 @@ _GRPC_OVERHEAD_BYTES = 512 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FrontLimits:
+class ServerLimits:
     """What clients may cost the server. Bytes and seconds."""
 
     http2: Http2Limits = field(default_factory=Http2Limits)
@@ -33,18 +33,18 @@ class FrontLimits:
     keepalive_timeout: float = 20.0  # ... and how long it may take; 0 or less: never asked
 
 
-def front_limits(config: MemberConfig) -> FrontLimits:
+def front_limits(config: MemberConfig) -> ServerLimits:
     """The limits that a member's flags ask for; what gRPC replaces by its own defaults is replaced here, too.
 
     ``--max-concurrent-streams`` at its default (or 0) means "no bound" to etcd; here it means the default of
     ``Http2Limits``, since what one client may cost is always bounded.
     """
-    usual = FrontLimits()
+    usual = ServerLimits()
     streams = config.max_concurrent_streams
     keepalive, timeout = config.grpc_keepalive_interval, config.grpc_keepalive_timeout
     if keepalive <= 0 or timeout <= 0:
         keepalive, timeout = usual.keepalive_seconds, usual.keepalive_timeout
-    return FrontLimits(
+    return ServerLimits(
         http2=structs.replace(
             usual.http2,
             max_message_bytes=config.max_request_bytes + _GRPC_OVERHEAD_BYTES,
@@ -58,5 +58,5 @@ def front_limits(config: MemberConfig) -> FrontLimits:
         ),
         keepalive_seconds=max(keepalive, _KEEPALIVE_SECONDS_MIN),
         keepalive_timeout=timeout,
-        **config.limits_of(FrontLimits),
+        **config.limits_of(ServerLimits),
     )

@@ -8,7 +8,7 @@ import trio
 
 from tercet.core.rpc_errors import RpcError, Status
 
-__all__ = ["HeardCall", "InnerCall", "metadata_of"]
+__all__ = ["CallbackCall", "InnerCall", "metadata_of"]
 
 
 def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
@@ -90,13 +90,13 @@ class InnerCall(_Call):
         self.finished.set()
 
 
-class HeardCall(_Call):
+class CallbackCall(_Call):
     """A call that tells ``heard`` of its answer, at once."""
 
     __slots__ = ("_heard",)
 
     def __init__(
-        self, message: bytes, metadata: Mapping[str, str], heard: Callable[[HeardCall], None]
+        self, message: bytes, metadata: Mapping[str, str], heard: Callable[[CallbackCall], None]
     ) -> None:
         super().__init__(message, metadata)
         self._heard = heard

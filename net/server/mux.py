@@ -1,8 +1,8 @@
 """The front door: one client port for gRPC over HTTP/2 and for HTTP/1.1, told apart by the first bytes.
 
-A ``Front`` owns what the connections of a server share: the routes, the flusher, the sweep for deadlines, the
-limits. The parts have one idea each: ``grpc_connection`` runs a connection, ``grpc_flush`` writes once per
-turn, ``core.wire.http2.connection`` is the protocol.
+A ``ClientServer`` owns what the connections of a server share: the routes, the flusher, the sweep for
+deadlines, the limits. The parts have one idea each: ``grpc_connection`` runs a connection, ``grpc_flush``
+writes once per turn, ``core.wire.http2.connection`` is the protocol.
 
 A request costs no task: the reader of its connection calls the handler; ``reply`` only appends bytes;
 ``flusher.flush()`` writes them. The node's loop calls ``front.flusher.flush()`` after each batch it applied.
@@ -22,11 +22,11 @@ from .call import Methods
 from .grpc.connection import GrpcConnection
 from .grpc.metrics import front_samples
 from .handler_errors import Http1Handler
-from .limits import FrontLimits
+from .limits import ServerLimits
 from .startup_gate import StartupGate
-from .state import Shared
+from .state import ServerState
 
-__all__ = ["Front", "serve_client_connection"]
+__all__ = ["ClientServer", "serve_client_connection"]
 
 _MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0": no HTTP/1.1 request begins so
 _FIRST_BYTES = 64 * 1024
@@ -34,7 +34,7 @@ _SWEEP_SECONDS = 0.1
 _KEEPALIVE_CHECK_SECONDS = 10.0
 
 
-class Front(Shared):
+class ClientServer(ServerState):
     """The client side of one member.
 
     Args:
@@ -42,7 +42,7 @@ class Front(Shared):
         methods: the services.
         http1_handler: serves a connection that does not speak HTTP/2; gets the bytes read so far. None:
             such connections are closed.
-        limits: see ``FrontLimits``.
+        limits: see ``ServerLimits``.
         gate: while it is closed, an HTTP/2 connection gets no server preface, so that gRPC clients prefer
             other members; the connection is closed if the gate does not open in time. None: no waiting.
     """
@@ -53,10 +53,10 @@ class Front(Shared):
         methods: Methods,
         http1_handler: Http1Handler | None = None,
         *,
-        limits: FrontLimits | None = None,
+        limits: ServerLimits | None = None,
         gate: StartupGate | None = None,
     ) -> None:
-        super().__init__(world, methods, limits or FrontLimits())
+        super().__init__(world, methods, limits or ServerLimits())
         metrics = getattr(world.probe, "metrics", None)
         if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
             metrics.add_source(lambda: front_samples(self, self.calls_under_way()))
@@ -224,10 +224,10 @@ async def serve_client_connection(
     methods: Methods,
     http1_handler: Http1Handler | None = None,
     *,
-    limits: FrontLimits | None = None,
+    limits: ServerLimits | None = None,
 ) -> None:
-    """Serve a single connection with a ``Front`` of its own, until it ends."""
-    front = Front(world, methods, http1_handler, limits=limits)
+    """Serve a single connection with a ``ClientServer`` of its own, until it ends."""
+    front = ClientServer(world, methods, http1_handler, limits=limits)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(front.run)
         await front.serve(transport)

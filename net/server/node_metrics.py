@@ -11,12 +11,12 @@ from tercet.core.data_format import DATA_FORMAT
 from ..config import MemberConfig
 from ..storage.quota import DEFAULT_QUOTA_BYTES
 from ..telemetry.metric_names import TTL_SECONDS
-from ..telemetry.metrics import Counts, Sample
+from ..telemetry.metrics import HistogramSample, Sample
 
 __all__ = ["node_samples"]
 
 
-def node_samples(node: Any, config: MemberConfig) -> Iterator[Sample | Counts]:
+def node_samples(node: Any, config: MemberConfig) -> Iterator[Sample | HistogramSample]:
     """The present values of a node (``net.node.node.Node``)."""
     machine = node.machine
     yield Sample("etcd_server_has_leader", float(bool(node.leader_id)))
@@ -58,7 +58,7 @@ def node_samples(node: Any, config: MemberConfig) -> Iterator[Sample | Counts]:
     yield Sample("etcd_debugging_lease_revoked_total", float(tally.leases_revoked))
     counts = [tally.lease_ttls.get(int(seconds), 0) for seconds in TTL_SECONDS]
     longer = tally.leases_granted - sum(counts)
-    yield Counts("etcd_debugging_lease_ttl_total", (*counts, longer), float(tally.lease_seconds))
+    yield HistogramSample("etcd_debugging_lease_ttl_total", (*counts, longer), float(tally.lease_seconds))
     yield Sample("etcd_debugging_auth_revision", float(machine.auth.revision))
     yield Sample("etcd_server_slow_read_indexes_total", float(node.slow_reads))
     yield Sample("etcd_server_read_indexes_failed_total", float(node.failed_reads))

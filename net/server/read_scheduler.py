@@ -21,7 +21,7 @@ from tercet.core.rpc_errors import RpcError
 
 from .call import Client, UnaryCall
 
-__all__ = ["Turns"]
+__all__ = ["ReadScheduler"]
 
 T = TypeVar("T")
 
@@ -37,7 +37,7 @@ def _nothing() -> None:
     pass
 
 
-class Turns:
+class ReadScheduler:
     """The calculations that clients of one member wait for."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from ..world import Clock
-from .http.fast_path import Reply, ShortPages, ShortRequest
+from .http.fast_path import FastHandler, FastRequest, Reply
 
 if TYPE_CHECKING:
     from ..node.node import Node
@@ -82,10 +82,10 @@ class StartupGate:
 class GatedPages:
     """The HTTP fast path behind a gate: while it is closed, requests take the general path and wait there."""
 
-    def __init__(self, gate: StartupGate, pages: ShortPages) -> None:
+    def __init__(self, gate: StartupGate, pages: FastHandler) -> None:
         self._gate = gate
         self._pages = pages
 
-    def take(self, request: ShortRequest, reply: Reply) -> bool:
-        """As in ``ShortPages``."""
+    def take(self, request: FastRequest, reply: Reply) -> bool:
+        """As in ``FastHandler``."""
         return self._gate.is_open and self._pages.take(request, reply)

@@ -9,21 +9,21 @@ from tercet.core.wire.http2.request_head import Route
 from ..world import World
 from .call import Methods
 from .grpc.flush import Flusher
-from .limits import FrontLimits
+from .limits import ServerLimits
 
-__all__ = ["Shared"]
+__all__ = ["ServerState"]
 
 
-class Shared:
-    """The part of ``Front`` that its connections know.
+class ServerState:
+    """The part of ``ClientServer`` that its connections know.
 
     Args:
         world: the member's ports.
         methods: the services.
-        limits: see ``FrontLimits``.
+        limits: see ``ServerLimits``.
     """
 
-    def __init__(self, world: World, methods: Methods, limits: FrontLimits) -> None:
+    def __init__(self, world: World, methods: Methods, limits: ServerLimits) -> None:
         self.world = world
         self.limits = limits
         self.flusher = Flusher()

@@ -40,18 +40,18 @@ from ..world import World
 from .peer_members import PATIENT_SECONDS, MemberRow, ask_members
 from .url_compare import resolved, same_urls
 
-__all__ = ["AlreadyStarted", "BootstrapRefused", "Start", "keep_token", "plan_start"]
+__all__ = ["AlreadyStarted", "BootstrapError", "BootstrapResult", "keep_token", "plan_start"]
 
 _NOBODY_ANSWERED: Final = (
     "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
 )
 
 
-class BootstrapRefused(Rejected):
+class BootstrapError(Rejected):
     """A member without data must not start; nothing was bound or written."""
 
 
-class AlreadyStarted(BootstrapRefused):
+class AlreadyStarted(BootstrapError):
     """It had started before, so its data is lost or elsewhere; ``members`` are those that the others know."""
 
     def __init__(self, own_id: int, rows: Iterable[MemberRow]) -> None:
@@ -61,7 +61,7 @@ class AlreadyStarted(BootstrapRefused):
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class BootstrapResult:
     """Who a member is and what it begins with."""
 
     identity: Identity
@@ -73,7 +73,7 @@ class Start:
     names: tuple[tuple[int, str], ...] = ()
 
 
-async def plan_start(world: World, config: MemberConfig) -> Start:
+async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
     """Find out who we are and how to begin; nothing is bound or written.
 
     Raises:
@@ -88,7 +88,7 @@ async def plan_start(world: World, config: MemberConfig) -> Start:
         _refuse_other_token(world, config)
         if first is not None and first.identity == identity:
             return first  # perhaps it stopped before its first entries were written
-        return Start(identity)
+        return BootstrapResult(identity)
     if config.initial_cluster_problem:
         raise ValueError(config.initial_cluster_problem)
     if config.initial_cluster_state == "existing":
@@ -100,14 +100,14 @@ async def plan_start(world: World, config: MemberConfig) -> Start:
     return first
 
 
-def _first_members(config: MemberConfig) -> Start | None:
+def _first_members(config: MemberConfig) -> BootstrapResult | None:
     """The beginning of a new cluster by the flags; None when they do not name us, or join a running one."""
     rows = config.members()
     own_id = member_id(config.own_peer_urls, config.initial_cluster_token)
     ids = tuple(row[0] for row in rows)
     if own_id not in ids or config.initial_cluster_state == "existing":
         return None
-    return Start(
+    return BootstrapResult(
         Identity(cluster_id(ids), own_id),
         bootstrap_entries(rows),
         {row[0]: row[2] for row in rows},
@@ -156,7 +156,7 @@ def _refuse_other_token(world: World, config: MemberConfig) -> None:
         return
     kept = world.disk.read(path).decode(errors="replace")
     if kept != token:
-        raise BootstrapRefused(
+        raise BootstrapError(
             f'{config.data_dir} holds a member of another cluster: its token is "{kept}", not "{token}". '
             f"Give another --data-dir, or --initial-cluster-token={kept}, or --initial-cluster-state=existing"
         )
@@ -179,14 +179,14 @@ async def _refuse_second_life(world: World, config: MemberConfig, own_id: int) -
         raise AlreadyStarted(own_id, known[0])
 
 
-async def _join(world: World, config: MemberConfig) -> Start:
+async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     """Ask the running cluster who we are."""
     others = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
     peers = sorted(url for urls in others.values() for url in urls)
     answer = await ask_members(world, dialer, peers, PATIENT_SECONDS)
     if answer is None:
-        raise BootstrapRefused(_NOBODY_ANSWERED)
+        raise BootstrapError(_NOBODY_ANSWERED)
     cluster, rows = answer
     known = {row.id: tuple(row.peerURLs) for row in rows}
     rows, local = await _spelled_alike(world, rows, config)
@@ -194,12 +194,12 @@ async def _join(world: World, config: MemberConfig) -> Start:
     if reason:
         members = " ".join(row.go_text() for row in sorted(rows, key=lambda row: row.id))
         shown = f"{{ClusterID:{cluster:x} Members:[{members}] RemovedMemberIDs:[]}}"
-        raise BootstrapRefused(f"error validating peerURLs {shown}: {reason}")
+        raise BootstrapError(f"error validating peerURLs {shown}: {reason}")
     by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
     ours = by_urls[local[config.name]]
     if ours.clientURLs:
         raise AlreadyStarted(ours.id, rows)
-    return Start(
+    return BootstrapResult(
         Identity(cluster, ours.id),
         peer_urls=known,
         names=tuple(sorted((by_urls[urls].id, name) for name, urls in local.items())),

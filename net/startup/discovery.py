@@ -12,10 +12,10 @@ from dataclasses import replace
 from ..client.rpc import open_client
 from ..config import MemberConfig, member_id
 from ..world import World
-from .discovery_base import Place, Service
+from .discovery_base import DiscoveryBackend, DiscoveryState
 from .discovery_srv import DiscoveryFailed, has_log
-from .discovery_v2 import Directory
-from .discovery_v3 import Registry
+from .discovery_v2 import V2Discovery
+from .discovery_v3 import V3Discovery
 
 __all__ = ["ClusterFull", "meet", "members_at_discovery"]
 
@@ -39,20 +39,20 @@ async def meet(world: World, config: MemberConfig) -> MemberConfig:
     if not (config.discovery or config.discovery_endpoints) or has_log(world, config.log_folder):
         return config
     if config.discovery:
-        return await _meet(world, config, Directory(world, config.discovery, config.discovery_proxy))
+        return await _meet(world, config, V2Discovery(world, config.discovery, config.discovery_proxy))
     login, tls = config.discovery_login, config.discovery_tls
     async with open_client(world, config.discovery_endpoints, tls=tls, login=login) as client:
-        config = await _meet(world, config, Registry(world, client, config.initial_cluster_token))
+        config = await _meet(world, config, V3Discovery(world, client, config.initial_cluster_token))
     return config
 
 
 async def members_at_discovery(world: World, config: MemberConfig) -> dict[str, tuple[str, ...]]:
     """The members that meet at ``discovery``, for one who is none; waits until they are complete."""
-    service = Directory(world, config.discovery, config.discovery_proxy)
+    service = V2Discovery(world, config.discovery, config.discovery_proxy)
     return _peer_urls(await _complete(world, service, await service.look()))
 
 
-async def _meet(world: World, config: MemberConfig, service: Service) -> MemberConfig:
+async def _meet(world: World, config: MemberConfig, service: DiscoveryBackend) -> MemberConfig:
     own_id = f"{member_id(config.own_peer_urls, config.initial_cluster_token):x}"
     place = await service.look()
     if own_id not in place.members:
@@ -68,7 +68,7 @@ async def _meet(world: World, config: MemberConfig, service: Service) -> MemberC
     return replace(config, initial_cluster=members)
 
 
-async def _complete(world: World, service: Service, place: Place) -> Place:
+async def _complete(world: World, service: DiscoveryBackend, place: DiscoveryState) -> DiscoveryState:
     """The place when as many have come as there should be."""
     while len(place.members) < place.size:
         missing = place.size - len(place.members)
@@ -78,7 +78,7 @@ async def _complete(world: World, service: Service, place: Place) -> Place:
     return place
 
 
-def _peer_urls(place: Place) -> dict[str, tuple[str, ...]]:
+def _peer_urls(place: DiscoveryState) -> dict[str, tuple[str, ...]]:
     members: dict[str, tuple[str, ...]] = {}
     for pair in ",".join(place.members.values()).split(","):
         name, _, url = pair.partition("=")

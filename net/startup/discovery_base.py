@@ -13,7 +13,7 @@ from tercet.core.errors import TercetError
 from ..world import World
 from .discovery_srv import DiscoveryFailed
 
-__all__ = ["Place", "Service", "patiently", "size_of"]
+__all__ = ["DiscoveryBackend", "DiscoveryState", "patiently", "size_of"]
 
 Answer = TypeVar("Answer")
 
@@ -23,7 +23,7 @@ ASK_SECONDS: Final = 5.0
 PAUSE_SECONDS: Final = (1.0, 60.0)
 
 
-class Place(NamedTuple):
+class DiscoveryState(NamedTuple):
     """How many members there will be, and the first that have come, at an index or revision."""
 
     size: int
@@ -31,16 +31,16 @@ class Place(NamedTuple):
     at: int
 
 
-class Service(Protocol):
+class DiscoveryBackend(Protocol):
     """Where members meet."""
 
-    async def look(self) -> Place:
+    async def look(self) -> DiscoveryState:
         """Who has come. Raises ``DiscoveryFailed`` when there is no such place."""
 
     async def enter(self, own_id: str, pairs: str) -> None:
         """Come, with ``name=url,name=url``."""
 
-    async def wait(self, place: Place) -> None:
+    async def wait(self, place: DiscoveryState) -> None:
         """Until something has changed since ``place``, or may have."""
 
 

@@ -9,17 +9,17 @@ import msgspec
 
 from ..dial import Dialer
 from ..world import World
-from .discovery_base import Place, patiently, size_of
+from .discovery_base import DiscoveryState, patiently, size_of
 from .discovery_srv import DiscoveryFailed
-from .http_client import Answer, ask
+from .http_client import Response, ask
 
-__all__ = ["Directory"]
+__all__ = ["V2Discovery"]
 
 _PORTS: Final = {"http": 80, "https": 443}
 _ENTERED: Final = (200, 201, 412)  # the last: an answer was lost, and this is the second try
 
 
-class Directory:
+class V2Discovery:
     """The size is at ``_config/size``, members are beside it under their ids.
 
     Args:
@@ -40,13 +40,13 @@ class Directory:
         self._proxy = proxy if parts.scheme == "http" else ""  # the other kind needs a tunnel
         self._dialer = Dialer(world, proxy=proxy)
 
-    async def look(self) -> Place:
+    async def look(self) -> DiscoveryState:
         """See ``Service``."""
         size = size_of(_node(await self._ask("/_config/size")).get("value", ""))
         answer = await self._ask("?recursive=false&sorted=true")
         nodes = sorted(_node(answer).get("nodes", ()), key=lambda node: node["createdIndex"])
         members = {node["key"].rpartition("/")[2]: node.get("value", "") for node in nodes[:size]}
-        return Place(size, members, int(answer.headers.get(b"x-etcd-index", b"0")))
+        return DiscoveryState(size, members, int(answer.headers.get(b"x-etcd-index", b"0")))
 
     async def enter(self, own_id: str, pairs: str) -> None:
         """See ``Service``."""
@@ -55,12 +55,14 @@ class Directory:
         if answer.status not in _ENTERED:
             _node(answer)
 
-    async def wait(self, place: Place) -> None:
+    async def wait(self, place: DiscoveryState) -> None:
         """See ``Service``."""
         await self._ask(f"?recursive=true&wait=true&waitIndex={place.at + 1}", waits=True)
 
-    async def _ask(self, target: str, *, method: str = "GET", form: str = "", waits: bool = False) -> Answer:
-        async def once() -> Answer:
+    async def _ask(
+        self, target: str, *, method: str = "GET", form: str = "", waits: bool = False
+    ) -> Response:
+        async def once() -> Response:
             answer = await ask(
                 self._dialer, self._url, self._path + target, method=method, form=form, proxy=self._proxy
             )
@@ -71,7 +73,7 @@ class Directory:
         return await patiently(self._world, once, waits)
 
 
-def _node(answer: Answer) -> dict[str, Any]:
+def _node(answer: Response) -> dict[str, Any]:
     """What was read. Raises ``DiscoveryFailed`` with the server's reason."""
     try:
         found = msgspec.json.decode(answer.body)

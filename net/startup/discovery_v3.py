@@ -7,24 +7,24 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ..client.rpc import Client, Compacted, GetResult, prefix_end
+from ..client.rpc import Compacted, GetResult, RpcClient, prefix_end
 from ..world import World
-from .discovery_base import Place, patiently, size_of
+from .discovery_base import DiscoveryState, patiently, size_of
 from .discovery_srv import DiscoveryFailed
 
-__all__ = ["Registry"]
+__all__ = ["V3Discovery"]
 
 
-class Registry:
+class V3Discovery:
     """Below ``/_etcd/registry/TOKEN``, the size is at ``_config/size``, members are at ``members/ID``."""
 
-    def __init__(self, world: World, client: Client, token: str) -> None:
+    def __init__(self, world: World, client: RpcClient, token: str) -> None:
         self._world = world
         self._client = client
         self._folder = f"/_etcd/registry/{token}/".encode()
         self._members = self._folder + b"members/"
 
-    async def look(self) -> Place:
+    async def look(self) -> DiscoveryState:
         """See ``Service``."""
 
         async def once() -> GetResult:
@@ -39,7 +39,7 @@ class Registry:
         rows = [row for row in found.kvs if row.key.startswith(self._members)]
         rows = sorted(rows, key=lambda row: row.create_revision)[:wanted]
         members = {row.key.removeprefix(self._members).decode(): row.value.decode().strip() for row in rows}
-        return Place(wanted, members, found.header.revision)
+        return DiscoveryState(wanted, members, found.header.revision)
 
     async def enter(self, own_id: str, pairs: str) -> None:
         """See ``Service``."""
@@ -49,7 +49,7 @@ class Registry:
 
         await patiently(self._world, once)
 
-    async def wait(self, place: Place) -> None:
+    async def wait(self, place: DiscoveryState) -> None:
         """See ``Service``."""
 
         async def once() -> None:

@@ -8,13 +8,13 @@ import h11
 
 from ..dial import Dialer, read_url
 
-__all__ = ["Answer", "ask"]
+__all__ = ["Response", "ask"]
 
 ANSWER_BYTES_MAX: Final = 1_048_576
 _FORM: Final = ("Content-Type", "application/x-www-form-urlencoded")
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """A whole answer; header names are in small letters."""
 
     status: int
@@ -24,7 +24,7 @@ class Answer(NamedTuple):
 
 async def ask(
     dialer: Dialer, url: str, target: str, *, method: str = "GET", form: str = "", proxy: str = ""
-) -> Answer:
+) -> Response:
     """Connect to a URL, ask for a path and hang up. No time limit: that is the caller's.
 
     ``proxy``: URL of an HTTP proxy to ask instead; "": none.
@@ -59,6 +59,6 @@ async def ask(
                 if len(data) > ANSWER_BYTES_MAX:
                     raise ValueError("the answer is too long")
             elif isinstance(event, (h11.EndOfMessage, h11.ConnectionClosed)):
-                return Answer(status, found, bytes(data))
+                return Response(status, found, bytes(data))
     finally:
         connection.close()

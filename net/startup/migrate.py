@@ -16,11 +16,11 @@ import posixpath
 from collections.abc import Iterator
 from typing import Final
 
-from tercet.core.etcd.restore import Restored
+from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.snapshot import Import
 from tercet.core.etcd.wal import (
-    CannotAdopt,
     EtcdLog,
+    MigrationError,
     convert,
     is_etcd_log,
     is_new,
@@ -66,7 +66,7 @@ async def adopt_etcd_directory(world: World, data_dir: str, log_folder: str, *, 
     try:
         lock = disk.lock(database)
     except BlockingIOError:
-        raise CannotAdopt(f"an etcd is running on {data_dir}") from None
+        raise MigrationError(f"an etcd is running on {data_dir}") from None
     file = disk.open(database)
     try:
         log = read_log((posixpath.basename(path), disk.read(path)) for path in segments)
@@ -109,7 +109,7 @@ async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog,
     index = state.applied_index
     term = log.term_at(index)
     if term is None:
-        raise CannotAdopt(f"etcd's log does not know entry {index}, up to which its database goes")
+        raise MigrationError(f"etcd's log does not know entry {index}, up to which its database goes")
     entries = convert(log, index)
     members = members_at(log, index, state.members)
     member = posixpath.join(data_dir, "member")
@@ -123,7 +123,7 @@ async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog,
         v2 = source.v2_store() or v2
     if v2 is None:
         world.probe.log("warn", "the keys of API 2 are left behind: etcd's log begins after their last file")
-    await write_backend(world, f"{backend}.new", Restored(source, members, index, term, v2))
+    await write_backend(world, f"{backend}.new", RestoreJob(source, members, index, term, v2))
     world.probe.point("adopt.staged")
     _clear_log(world, log_folder)
     world.probe.point("adopt.moved")

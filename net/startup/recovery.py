@@ -21,29 +21,31 @@ from tercet.core.members import first_voters
 from tercet.core.raft.types import Entry, HardState
 
 from ..config import MemberConfig
-from ..storage.committer import Keeper, KeeperLimits
+from ..storage.committer import Committer, CommitterConfig
 from ..storage.data_format import mark_directory
 from ..storage.wal import Storage
 from ..world import World
-from .bootstrap import Start, keep_token
+from .bootstrap import BootstrapResult, keep_token
 from .reconcile import match_log
 
-__all__ = ["Found", "recover"]
+__all__ = ["RecoveredState", "recover"]
 
 ELECTION_TICKS_MIN: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class RecoveredState:
     """The disk, as it stands, and what it was made into."""
 
     storage: Storage
-    keeper: Keeper
+    keeper: Committer
     state: raft.RaftState
     incarnation: int  # the number of this start, from 1
 
 
-async def recover(world: World, config: MemberConfig, start: Start, resources: ExitStack) -> Found:
+async def recover(
+    world: World, config: MemberConfig, start: BootstrapResult, resources: ExitStack
+) -> RecoveredState:
     """Open the log and the database of ``config.data_dir``; ``resources`` closes what was opened.
 
     Raises:
@@ -64,7 +66,7 @@ async def recover(world: World, config: MemberConfig, start: Start, resources: E
     if start.entries and recovered.next_index == 1 and hard_state == HardState():
         hard_state, entries = HardState(start.entries[-1].term, 0, len(start.entries)), start.entries
         await storage.append(hard_state, entries)
-    keeper = Keeper(world, config.data_dir, storage, _keeper_limits(config))
+    keeper = Committer(world, config.data_dir, storage, _keeper_limits(config))
     resources.callback(keeper.close)
     await _defragment(world, keeper, config.bootstrap_defrag_threshold_megabytes)
     log = msgspec.structs.replace(recovered, hard_state=hard_state, entries=entries)
@@ -91,10 +93,10 @@ async def recover(world: World, config: MemberConfig, start: Start, resources: E
     )  # fmt: skip
     incarnation = _next_incarnation(world, config.data_dir)
     world.probe.point("start.counted")
-    return Found(storage, keeper, state, incarnation)
+    return RecoveredState(storage, keeper, state, incarnation)
 
 
-async def _defragment(world: World, keeper: Keeper, megabytes: int) -> None:
+async def _defragment(world: World, keeper: Committer, megabytes: int) -> None:
     """Give holes of so many megabytes back to the file system; 0: never."""
     holes = keeper.backend.size() - keeper.backend.size_in_use()
     if megabytes and holes >= megabytes << 20:
@@ -116,8 +118,8 @@ def _raft_config(config: MemberConfig, member_id: int, entries: tuple[Entry, ...
     )
 
 
-def _keeper_limits(config: MemberConfig) -> KeeperLimits:
-    return KeeperLimits(
+def _keeper_limits(config: MemberConfig) -> CommitterConfig:
+    return CommitterConfig(
         snapshot_count=config.snapshot_count,
         catchup_entries=config.snapshot_catchup_entries,
         resident_bytes=config.resident_value_bytes,

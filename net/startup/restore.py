@@ -21,7 +21,7 @@ import trio
 
 from tercet.core.errors import Rejected
 from tercet.core.etcd.data_dir import LOG_NAME, log_file, restored_buckets, store_file, store_name
-from tercet.core.etcd.restore import Restored
+from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.snapshot import HASH_BYTES, Export, Import, has_hash
 from tercet.core.members import MemberView
 
@@ -30,13 +30,13 @@ from ..storage.data_format import mark_directory
 from ..world import Change, DiskFile, World
 from .url_compare import same_urls
 
-__all__ = ["RestoreOptions", "RestoreRefused", "check_restored", "restore", "write_backend"]
+__all__ = ["RestoreError", "RestoreOptions", "check_restored", "restore", "write_backend"]
 
 _READ_BYTES: Final = 1 << 20
 _ROWS_PER_COMMIT: Final = 2000
 
 
-class RestoreRefused(Rejected):
+class RestoreError(Rejected):
     """The snapshot or the flags cannot be used; the text is etcd's."""
 
 
@@ -72,9 +72,9 @@ class RestoreOptions:
 
 
 def check_restored(world: World, data_dir: str) -> None:
-    """Refuse a directory whose restore did not come to its end. Raises ``RestoreRefused``."""
+    """Refuse a directory whose restore did not come to its end. Raises ``RestoreError``."""
     if world.disk.exists(_mark(data_dir)):
-        raise RestoreRefused(
+        raise RestoreError(
             f"the restore of a snapshot into {data_dir} did not come to its end:"
             " remove the directory and restore again"
         )
@@ -97,17 +97,17 @@ async def restore(world: World, snapshot_path: str, options: RestoreOptions) -> 
     """
     config = options.config()
     if options.mark_compacted != (options.bump_revision > 0):
-        raise RestoreRefused("--mark-compacted required if --bump-revision > 0, and only then")
+        raise RestoreError("--mark-compacted required if --bump-revision > 0, and only then")
     await _check_flags(world, config)
     disk = world.disk
     if disk.exists(config.data_dir):
-        raise RestoreRefused(f'data-dir "{config.data_dir}" exists')
+        raise RestoreError(f'data-dir "{config.data_dir}" exists')
     if config.wal_dir and disk.exists(config.wal_dir):
-        raise RestoreRefused(f'wal-dir "{config.wal_dir}" exists')
+        raise RestoreError(f'wal-dir "{config.wal_dir}" exists')
     try:
         file = disk.open(snapshot_path)
     except FileNotFoundError:
-        raise RestoreRefused(f"open {snapshot_path}: no such file or directory") from None
+        raise RestoreError(f"open {snapshot_path}: no such file or directory") from None
     try:
         size = await _check_hash(file, skip=options.skip_hash_check)
         members = [MemberView(*row) for row in config.members()]
@@ -121,7 +121,7 @@ async def _check_flags(world: World, config: MemberConfig) -> None:
     own = config.initial_cluster.get(config.name)
     if own is None:
         name = f'"{config.name}"'
-        raise RestoreRefused(f"couldn't find local name {name} in the initial cluster configuration")
+        raise RestoreError(f"couldn't find local name {name} in the initial cluster configuration")
     advertised = config.initial_advertise_peer_urls
     if await same_urls(world, own, advertised):
         _check_repetitions(config)
@@ -129,12 +129,12 @@ async def _check_flags(world: World, config: MemberConfig) -> None:
     for url in sorted(advertised):
         if url not in own:
             listed = ",".join(f"{config.name}={known}" for known in own)
-            raise RestoreRefused(
+            raise RestoreError(
                 f"--initial-advertise-peer-urls has {url} but missing from --initial-cluster={listed}"
             )
     for url in sorted(own):
         if url not in advertised:
-            raise RestoreRefused(
+            raise RestoreError(
                 f"--initial-cluster has {config.name}={url} but missing from"
                 f" --initial-advertise-peer-urls={','.join(advertised)}"
             )
@@ -144,7 +144,7 @@ def _check_repetitions(config: MemberConfig) -> None:
     pairs = sorted((name, url) for name, urls in config.initial_cluster.items() for url in urls)
     if len({url for _, url in pairs}) < len(pairs):
         listed = ",".join(f"{name}={url}" for name, url in pairs)
-        raise RestoreRefused(f"initial cluster {listed} has duplicate url")
+        raise RestoreError(f"initial cluster {listed} has duplicate url")
 
 
 async def _check_hash(file: DiskFile, *, skip: bool) -> int:
@@ -152,7 +152,7 @@ async def _check_hash(file: DiskFile, *, skip: bool) -> int:
     size = file.size()
     if not has_hash(size):
         if not skip:
-            raise RestoreRefused("snapshot missing hash but --skip-hash-check=false")
+            raise RestoreError("snapshot missing hash but --skip-hash-check=false")
         return size
     size -= HASH_BYTES
     if skip:
@@ -163,7 +163,7 @@ async def _check_hash(file: DiskFile, *, skip: bool) -> int:
         await trio.lowlevel.checkpoint()
     expected = file.read_at(size, HASH_BYTES)
     if digest.digest() != expected:
-        raise RestoreRefused(f"expected sha256 {_go_bytes(expected)}, got {_go_bytes(digest.digest())}")
+        raise RestoreError(f"expected sha256 {_go_bytes(expected)}, got {_go_bytes(digest.digest())}")
     return size
 
 
@@ -208,7 +208,7 @@ async def _write_database(world: World, path: str, export: Export) -> None:
         file.close()
 
 
-async def write_backend(world: World, path: str, restored: Restored) -> None:
+async def write_backend(world: World, path: str, restored: RestoreJob) -> None:
     """Put the rows into a backend; they are valid once the last of them is there."""
     backend = world.disk.open_backend(path)
     try:

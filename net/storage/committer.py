@@ -27,7 +27,7 @@ import trio
 from tercet.core.backend_schema import (
     META_BUCKET,
     META_KEY,
-    Loaded,
+    LoadedState,
     Meta,
     decode_meta,
     encode_meta,
@@ -41,15 +41,15 @@ from tercet.core.raft.membership import meta_of
 from tercet.core.raft.types import Event, HardState, SnapshotMeta, SnapshotReady
 from tercet.core.statemachine.definition import Definition
 
-from ..node.wakeup import Bed
+from ..node.wakeup import Waker
 from ..world import Backend, BackendView, Change, World
-from .compaction import Scrubber
+from .compaction import CompactionRunner
 from .gc_freeze import collector_paused
-from .log_retention import Lender
+from .log_retention import LogRetention
 from .record_chunks import ChunkCommit, ValueReader
 from .wal import Storage, failure
 
-__all__ = ["COMMIT_SECONDS", "Keeper", "KeeperLimits"]
+__all__ = ["COMMIT_SECONDS", "Committer", "CommitterConfig"]
 
 #: How often the state goes to disk.
 COMMIT_SECONDS: Final = 0.1
@@ -61,7 +61,7 @@ LENT_BYTES: Final = 256 << 20
 _SETTLED_AT_ONCE: Final = 10_000  # records, in one turn
 
 
-class KeptNode(Protocol):
+class CommitSource(Protocol):
     """What the keeper needs of ``net.node.node.Node``."""
 
     machine: Machine
@@ -74,7 +74,7 @@ class KeptNode(Protocol):
     def happen(self, event: Event) -> None: ...
 
 
-class KeeperLimits(msgspec.Struct, frozen=True, kw_only=True):
+class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
     """When the log is let go, how compactions are paced, and what is made of the rows."""
 
     snapshot_count: int = 100_000  # entries
@@ -85,13 +85,13 @@ class KeeperLimits(msgspec.Struct, frozen=True, kw_only=True):
     machines: tuple[Definition, ...] = ()  # what makes users' machines of their rows
 
 
-class Keeper:
+class Committer:
     """The backend of one member and what is known about it.
 
     ``machine`` and ``meta`` are what was found on disk at the start; ``meta`` then follows the commits.
     """
 
-    def __init__(self, world: World, data_dir: str, storage: Storage, limits: KeeperLimits) -> None:
+    def __init__(self, world: World, data_dir: str, storage: Storage, limits: CommitterConfig) -> None:
         """Open the backend and load the state from it.
 
         Raises:
@@ -103,8 +103,8 @@ class Keeper:
         self._path = posixpath.join(self._folder, "backend")
         self._storage = storage
         self._limits = limits
-        self._node: KeptNode | None = None
-        self._bed = Bed()  # where ``run`` sleeps while there is nothing to keep
+        self._node: CommitSource | None = None
+        self._bed = Waker()  # where ``run`` sleeps while there is nothing to keep
         self._busy = trio.Lock()  # a commit, a defragmentation or an installation is under way
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
@@ -112,8 +112,8 @@ class Keeper:
         #: Called after each commit, when the sizes may have changed.
         self.on_commit: list[Callable[[], None]] = []
         self._scrubbed: list[Callable[[], None]] = []
-        self._scrubber = Scrubber(world, limits.scrub_records)
-        self._lender = Lender(world.clock)
+        self._scrubber = CompactionRunner(world, limits.scrub_records)
+        self._lender = LogRetention(world.clock)
         self._announced = 0  # the base that Raft and the log know
         self._remove_leftovers()
         self.backend: Backend = world.disk.open_backend(self._path)
@@ -125,7 +125,7 @@ class Keeper:
             self.backend.close()
             raise
 
-    def attach(self, node: KeptNode) -> None:
+    def attach(self, node: CommitSource) -> None:
         """This node's state is to be kept; to be called before ``run``."""
         self._node = node
         node.on_applied.append(self._bed.wake)
@@ -293,7 +293,7 @@ class Keeper:
             or meta.installed
         )
 
-    async def _commit(self, node: KeptNode) -> None:
+    async def _commit(self, node: CommitSource) -> None:
         machine, state = node.machine, node.state
         changes = machine.take_rows()
         meta = self._next_meta(machine, state)
@@ -362,7 +362,7 @@ class Keeper:
             progress.popleft()
         return base, state.log.term_at(base)
 
-    async def _let_go(self, node: KeptNode) -> None:
+    async def _let_go(self, node: CommitSource) -> None:
         meta = self.meta
         if meta.base_index > self._announced:
             self._announced = meta.base_index
@@ -376,7 +376,7 @@ class Keeper:
 
     # ---- the beginning
 
-    def _adopt(self, loaded: Loaded) -> None:
+    def _adopt(self, loaded: LoadedState) -> None:
         self.machine, self._chunks = loaded.machine, loaded.chunks
         self.meta = loaded.meta or Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
         self._announced = self.meta.base_index

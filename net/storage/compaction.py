@@ -1,8 +1,8 @@
 """Carrying compactions out, a step at a time, and saying what that took.
 
 A compaction takes effect at once; the records that it leaves over are dropped afterwards, in steps so small
-that nobody waits for them. ``Scrubber`` makes one step when it is asked, and keeps the numbers that etcd's
-metrics give of a compaction: each step's time, the time of the whole, the records dropped.
+that nobody waits for them. ``CompactionRunner`` makes one step when it is asked, and keeps the numbers that
+etcd's metrics give of a compaction: each step's time, the time of the whole, the records dropped.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from tercet.core.machine import Machine
 
 from ..world import World
 
-__all__ = ["Scrubber"]
+__all__ = ["CompactionRunner"]
 
 _PREFIX = "etcd_debugging_mvcc_db_compaction"
 
 
-class Scrubber:
+class CompactionRunner:
     """The steps of one member's compactions.
 
     Args:

@@ -13,13 +13,13 @@ from tercet.core.raft import RaftState
 
 from ..world import BackendView, Clock
 
-__all__ = ["Lender"]
+__all__ = ["LogRetention"]
 
 #: How long a member has for loading what it was sent.
 LOADING_SECONDS: Final = 60.0
 
 
-class Lender:
+class LogRetention:
     """The snapshots on their way to others, and those that were sent lately."""
 
     def __init__(self, clock: Clock) -> None:

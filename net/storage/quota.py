@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Alarm, Command, Machine, Outcome
+from tercet.core.machine import Alarm, ApplyResult, Command, Machine
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -31,7 +31,7 @@ class _Member(Protocol):
     machine: Machine
     database_size: Callable[[], tuple[int, int]]
 
-    def propose(self, kind: int, payload: bytes, done: Callable[[Outcome | RpcError], None]) -> None: ...
+    def propose(self, kind: int, payload: bytes, done: Callable[[ApplyResult | RpcError], None]) -> None: ...
 
 
 class Quota:

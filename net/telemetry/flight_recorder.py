@@ -43,7 +43,7 @@ from ..node.interfaces import COMMAND_HEADER
 from ..world import World
 from .trace_writer import observed
 
-__all__ = ["Recorder", "is_beat"]
+__all__ = ["FlightRecorder", "is_beat"]
 
 STEPS_MAX: Final = 3000
 #: Entries in them, each of some hundred bytes at most.
@@ -61,7 +61,7 @@ _BEATS: Final = frozenset((HeartbeatRequest, HeartbeatReply))
 _CARRIERS: Final = frozenset((AppendRequest, ProposeRequest))  # the messages with data in them
 
 
-class Recorder:
+class FlightRecorder:
     """Records one member. Use ``world`` instead of the world given."""
 
     def __init__(self, world: World) -> None:

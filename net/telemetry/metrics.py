@@ -21,7 +21,7 @@ from prometheus_client.registry import Collector
 
 from .metric_names import ALWAYS, DEFINITIONS, SECONDS
 
-__all__ = ["CONTENT_TYPE", "Counts", "Gathered", "Metrics", "Sample", "Source"]
+__all__ = ["CONTENT_TYPE", "HistogramSample", "Metrics", "MetricsSnapshot", "Sample", "Source"]
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -36,7 +36,7 @@ class Sample(msgspec.Struct, frozen=True):
     labels: Labels = ()
 
 
-class Counts(msgspec.Struct, frozen=True):
+class HistogramSample(msgspec.Struct, frozen=True):
     """A whole histogram that a source gives at a scrape."""
 
     metric: str
@@ -45,7 +45,7 @@ class Counts(msgspec.Struct, frozen=True):
     labels: Labels = ()
 
 
-Source: TypeAlias = Callable[[], Iterable[Sample | Counts]]
+Source: TypeAlias = Callable[[], Iterable[Sample | HistogramSample]]
 
 
 class _Histogram:
@@ -59,7 +59,7 @@ class _Histogram:
         self.total = 0.0
 
     @classmethod
-    def of(cls, given: Counts) -> _Histogram:
+    def of(cls, given: HistogramSample) -> _Histogram:
         found = cls(DEFINITIONS[given.metric].buckets)
         found.counts, found.total = list(given.counts), given.total
         return found
@@ -130,7 +130,7 @@ class Metrics:
                 return table[metric][key]
         return 0.0
 
-    def gather(self) -> Gathered:
+    def gather(self) -> MetricsSnapshot:
         """All values as they are now; quick, and to be called where the numbers change."""
         simple: dict[str, dict[Labels, float]] = {name: dict(series) for name, series in self._gauges.items()}
         simple.update({name: dict(series) for name, series in self._counters.items()})
@@ -140,13 +140,13 @@ class Metrics:
         }
         for source in self._sources:
             for sample in source():
-                if isinstance(sample, Counts):
+                if isinstance(sample, HistogramSample):
                     histograms.setdefault(sample.metric, {})[sample.labels] = _Histogram.of(sample)
                 else:
                     simple.setdefault(sample.metric, {})[sample.labels] = sample.value
-        return Gathered(simple, histograms, frozenset(self._counters))
+        return MetricsSnapshot(simple, histograms, frozenset(self._counters))
 
-    def render(self, gathered: Gathered | None = None) -> bytes:
+    def render(self, gathered: MetricsSnapshot | None = None) -> bytes:
         """All metrics in the prometheus text format (``CONTENT_TYPE``).
 
         The library's writer adds "_total" to every counter's name; those that etcd named otherwise go through
@@ -163,7 +163,7 @@ class Metrics:
         return text
 
 
-class Gathered(Collector):
+class MetricsSnapshot(Collector):
     """The values of one moment."""
 
     def __init__(

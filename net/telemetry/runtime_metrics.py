@@ -26,7 +26,7 @@ from prometheus_client.registry import Collector
 
 from .metrics import Sample
 
-__all__ = ["CollectorPauses", "runtime_samples"]
+__all__ = ["GcPauses", "runtime_samples"]
 
 _PAUSES_KEPT: Final = 512
 _QUANTILES: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
@@ -38,7 +38,7 @@ _STATUS: Final = {
 }
 
 
-class CollectorPauses(Collector):
+class GcPauses(Collector):
     """The garbage collector's pauses, from now on: how many, how long, when the last one ended."""
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """Recording a trace of a running member, through its own disk port.
 
-``Tracer`` gives a world whose probe has a ``step`` hook; the node calls it for every step of its core.
+``TraceWriter`` gives a world whose probe has a ``step`` hook; the node calls it for every step of its core.
 Records are written (not synced) at once when they are few; in a burst they gather in memory for some
 milliseconds, so a killed member leaves all but the end of a burst. A disk that refuses ends the trace,
 never the member.
@@ -17,7 +17,7 @@ from tercet.core.trace import Header, TraceEncoder
 
 from ..world import Probe, World
 
-__all__ = ["Tracer", "observed"]
+__all__ = ["TraceWriter", "observed"]
 
 _FLUSH_BYTES = 256 << 10
 _FLUSH_NS = 5_000_000
@@ -53,7 +53,7 @@ def observed(probe: Probe, step: Callable[[object, object, object], None]) -> Pr
     return _TracedProbe(probe, step)
 
 
-class Tracer:
+class TraceWriter:
     """Writes one member's trace to a file.
 
     Use ``world`` instead of the world given. An older file of the name is kept as ``<path>.<n>``.

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import trio
 
-from ..world import Connection, Hearing
-from .verify import CertificateRefused
+from ..world import Connection, ReceiveLoop
+from .verify import CertificateRejected
 
 __all__ = ["TlsConnection", "client_common_name"]
 
@@ -28,7 +28,7 @@ PIECE_BYTES: Final = 64 * 1024  # encrypted at once, and then offered to the ker
 BAD_CERTIFICATE_ALERT: Final = bytes.fromhex("15 0303 0002 02 2a")  # a record: alert, fatal, number 42
 
 
-class TlsConnection(Hearing):
+class TlsConnection(ReceiveLoop):
     """One end of a TLS connection; ``handshake`` comes first. See ``net.world.Connection``.
 
     Args:
@@ -94,7 +94,7 @@ class TlsConnection(Hearing):
 
         Args:
             accept: what a client asks of the server beyond a valid certificate: raises
-                ``CertificateRefused``, and the server is told.
+                ``CertificateRejected``, and the server is told.
         """
         while True:
             try:
@@ -113,7 +113,7 @@ class TlsConnection(Hearing):
         if accept is not None:
             try:
                 accept(self)
-            except CertificateRefused:
+            except CertificateRejected:
                 await self._tell_refusal()
                 raise
         await self._push()

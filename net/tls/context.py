@@ -20,7 +20,7 @@ __all__ = ["ClientCredentials", "HasDisk", "ServerCredentials", "peer_client_tls
 CLIENT_PORT_PROTOCOLS: Final = ("http/1.1", "h2")
 
 
-class Reads(Protocol):
+class FileReader(Protocol):
     """All that credentials ask of a disk."""
 
     def read(self, path: str, /) -> bytes:
@@ -31,7 +31,7 @@ class HasDisk(Protocol):
     """A ``net.world.World``, or anything else with a disk."""
 
     @property
-    def disk(self) -> Reads:
+    def disk(self) -> FileReader:
         """Where certificates and keys are."""
 
 

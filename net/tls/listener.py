@@ -19,7 +19,7 @@ from ..world import Connection, Listener, World
 from .connection import TlsConnection
 from .context import ServerCredentials
 from .settings import TlsError
-from .verify import CertificateRefused, check_allowed, check_remote, check_revoked
+from .verify import CertificateRejected, check_allowed, check_remote, check_revoked
 
 __all__ = ["TlsListener"]
 
@@ -178,6 +178,6 @@ def _reason(problem: Exception) -> str:
         return f"tls: failed to verify client's certificate: x509: {problem.verify_message}"
     if isinstance(problem, ssl.SSLError):
         return _REASONS.get(problem.reason or "", f"tls: {problem.reason or problem}")
-    if isinstance(problem, CertificateRefused):
+    if isinstance(problem, CertificateRejected):
         return str(problem)
     return (problem.strerror if isinstance(problem, OSError) else None) or str(problem)

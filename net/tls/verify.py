@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 __all__ = [
-    "CertificateRefused",
+    "CertificateRejected",
     "Resolver",
     "check_allowed",
     "check_remote",
@@ -21,7 +21,7 @@ __all__ = [
 ]
 
 
-class CertificateRefused(ConnectionAbortedError):
+class CertificateRejected(ConnectionAbortedError):
     """The certificate is valid, and not acceptable here."""
 
 
@@ -34,11 +34,11 @@ class Resolver(Protocol):
 
 
 def check_allowed(certificate: Mapping[str, Any], common_name: str, allowed_cn: str, hostname: str) -> None:
-    """Raise ``CertificateRefused`` unless the certificate has the name that a flag demands; "": any."""
+    """Raise ``CertificateRejected`` unless the certificate has the name that a flag demands; "": any."""
     if allowed_cn and common_name != allowed_cn:
-        raise CertificateRefused("client certificate authentication failed")
+        raise CertificateRejected("client certificate authentication failed")
     if hostname and not matches_host(certificate, hostname):
-        raise CertificateRefused("client certificate authentication failed")
+        raise CertificateRejected("client certificate authentication failed")
 
 
 def common_name_in(certificate: bytes) -> str:
@@ -51,7 +51,7 @@ def common_name_in(certificate: bytes) -> str:
 
 
 def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> None:
-    """Raise ``CertificateRefused`` when one of the DER certificates is on the list (PEM, DER, None)."""
+    """Raise ``CertificateRejected`` when one of the DER certificates is on the list (PEM, DER, None)."""
     if revocations is None:
         return
     from cryptography import x509  # only here: it takes long to load
@@ -60,15 +60,15 @@ def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> N
     try:
         found = x509.load_pem_x509_crl(revocations) if pem else x509.load_der_x509_crl(revocations)
     except ValueError as problem:
-        raise CertificateRefused(f"transport: cannot read the revocation list: {problem}") from None
+        raise CertificateRejected(f"transport: cannot read the revocation list: {problem}") from None
     for der in certificates:
         serial = x509.load_der_x509_certificate(der).serial_number
         if found.get_revoked_certificate_by_serial_number(serial) is not None:
-            raise CertificateRefused(f"transport: certificate serial {serial:x} revoked")
+            raise CertificateRejected(f"transport: certificate serial {serial:x} revoked")
 
 
 async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Resolver) -> None:
-    """Raise ``CertificateRefused`` when the certificate is made for other hosts than where it comes from."""
+    """Raise ``CertificateRejected`` when the certificate is made for other hosts than where it comes from."""
     addresses, names = _alternatives(certificate)
     if not addresses and not names:
         return
@@ -78,12 +78,12 @@ async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Re
     if addresses and matches_host(certificate, host):
         return
     if not names:
-        raise CertificateRefused(f"x509: certificate is valid for {', '.join(addresses)}, not {host}")
+        raise CertificateRejected(f"x509: certificate is valid for {', '.join(addresses)}, not {host}")
     for name in names:
         if await _resolves_to(name, host, resolver):
             return
     listed = " ".join(f'"{name}"' for name in names)
-    raise CertificateRefused(f'tls: "{host}" does not match any of DNSNames [{listed}]')
+    raise CertificateRejected(f'tls: "{host}" does not match any of DNSNames [{listed}]')
 
 
 def matches_host(certificate: Mapping[str, Any], host: str) -> bool:

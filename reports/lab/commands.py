@@ -16,7 +16,7 @@ from tercet.reports.player.export import export_page
 from tercet.reports.player.page import play_of
 from tercet.sim.model.lab.adapter import WrittenServer
 from tercet.sim.model.lab.parts import PARTS, Part, look, shortest, traced
-from tercet.sim.model.random.search import Outcome
+from tercet.sim.model.random.search import SearchResult
 
 from .explain import headline, story
 from .loader import BadProgram, load_server
@@ -110,14 +110,14 @@ def _check(file: Path, written: WrittenServer, parts: Sequence[Part], runs: int)
     return True
 
 
-def _played(part: Part, written: WrittenServer, runs: int) -> Outcome | None:
+def _played(part: Part, written: WrittenServer, runs: int) -> SearchResult | None:
     """Look for a failure, with a bar on a terminal."""
     quiet = not sys.stderr.isatty()
     with click.progressbar(length=runs, label=part.name, file=sys.stderr, hidden=quiet) as bar:
         return look(part, written, runs, lambda _: bar.update(1))
 
 
-def _show(file: Path, part: Part, written: WrittenServer, failure: Outcome) -> None:
+def _show(file: Path, part: Part, written: WrittenServer, failure: SearchResult) -> None:
     """Shrink a failure, tell it, and write its page."""
     always = True
     if sys.stderr.isatty():

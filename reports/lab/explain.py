@@ -11,7 +11,7 @@ import yaml
 
 from tercet.core.trace import Trace
 from tercet.reports.trace.text import lines_of
-from tercet.sim.model.random.search import Outcome
+from tercet.sim.model.random.search import SearchResult
 
 __all__ = ["headline", "story"]
 
@@ -23,7 +23,7 @@ def headline(rule: str) -> str:
     return _hints()[rule][0]
 
 
-def story(failure: Outcome, trace: Trace) -> str:
+def story(failure: SearchResult, trace: Trace) -> str:
     """What has happened, how it came, and what to ask oneself."""
     happened, source, hint = _hints()[failure.rule]
     steps = list(lines_of(trace))[:-1]  # the last one says what is said above

@@ -10,12 +10,12 @@ import click
 
 from tercet.reports.i18n import LANGUAGES
 from tercet.reports.player.export import core_option, export_page
-from tercet.reports.player.server import Served, serve
+from tercet.reports.player.server import PlayerServer, serve
 from tercet.sim.output_files import OutputFile
 
 from .lesson import BadLesson, Lesson, course, in_language, load_lesson
-from .localized_help import SpokenGroup, terminal_language
-from .runner import Played, play_lesson, play_view
+from .localized_help import LocalizedGroup, terminal_language
+from .runner import LessonRun, play_lesson, play_view
 from .text import paragraphs
 
 __all__ = ["lesson"]
@@ -36,7 +36,7 @@ _language = click.option(
 )  # fmt: skip
 
 
-@click.group("lesson", cls=SpokenGroup)
+@click.group("lesson", cls=LocalizedGroup)
 def lesson() -> None:
     """Learn and teach Raft by running the real thing.
 
@@ -70,7 +70,7 @@ def play_command(names: tuple[str, ...], language: str | None, port: int, no_bro
     plays = [play_view(each) for each in played]
     traces = {each.lesson.name: each.trace for each in played}
     try:
-        served = Served(plays, traces, port, title=TITLE, language=language or "")
+        served = PlayerServer(plays, traces, port, title=TITLE, language=language or "")
     except OSError as problem:
         _fail(f"port {port}", f"{problem.strerror}; choose another with --port")
     serve(served, browser=not no_browser)
@@ -135,7 +135,7 @@ def _load(name: str) -> Lesson:
         _fail(name, str(problem))
 
 
-def _played(wanted: Lesson) -> Played:
+def _played(wanted: Lesson) -> LessonRun:
     try:
         return play_lesson(wanted)
     except BadLesson as problem:

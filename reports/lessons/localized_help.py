@@ -12,7 +12,7 @@ from typing import Any
 import click
 import yaml
 
-__all__ = ["SpokenCommand", "SpokenGroup", "terminal_language", "translated"]
+__all__ = ["LocalizedCommand", "LocalizedGroup", "terminal_language", "translated"]
 
 
 def terminal_language() -> str:
@@ -34,22 +34,22 @@ def translated(text: str | None, language: str) -> str | None:
     return _texts().get(" ".join(inspect.cleandoc(text).split()), text)
 
 
-class SpokenCommand(click.Command):
+class LocalizedCommand(click.Command):
     """A command whose help speaks the terminal's language, or that of a ``--language`` before ``--help``."""
 
     def get_help(self, ctx: click.Context) -> str:
         """The help page."""
         language = ctx.meta.get("language") or terminal_language()
-        page = super(SpokenCommand, _spoken(self, language)).get_help(ctx)
+        page = super(LocalizedCommand, _spoken(self, language)).get_help(ctx)
         for english in ("Usage:", "Options:", "Commands:", "Show this message and exit."):
             page = page.replace(english, translated(english, language) or english)
         return page
 
 
-class SpokenGroup(SpokenCommand, click.Group):
+class LocalizedGroup(LocalizedCommand, click.Group):
     """The same for a group of commands."""
 
-    command_class = SpokenCommand
+    command_class = LocalizedCommand
 
 
 def _spoken(command: Any, language: str) -> Any:

@@ -9,14 +9,14 @@ import msgspec
 
 from tercet.core.trace import Header, Trace
 from tercet.reports.ablations import without
-from tercet.reports.player.page import Answer, Play, SceneView, Words, packed
+from tercet.reports.player.page import Play, QuizAnswer, SceneView, Words, packed
 from tercet.reports.trace.view import NEWS, StepView, view_of
-from tercet.sim.model.transcript import BadCommand, Room, Transcript
+from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript
 from tercet.sim.model.transcript.fork import TRANSCRIPT_WORLD
 
 from .lesson import BadLesson, Lesson, Scene, in_language
 
-__all__ = ["Played", "Span", "play_lesson", "play_view"]
+__all__ = ["LessonRun", "Span", "play_lesson", "play_view"]
 
 
 class Span(msgspec.Struct, frozen=True):
@@ -27,7 +27,7 @@ class Span(msgspec.Struct, frozen=True):
     quiet: tuple[tuple[int, int], ...]
 
 
-class Played(msgspec.Struct, frozen=True):
+class LessonRun(msgspec.Struct, frozen=True):
     """What came of a lesson."""
 
     lesson: Lesson
@@ -35,13 +35,13 @@ class Played(msgspec.Struct, frozen=True):
     spans: tuple[Span, ...]  # one for each scene
 
 
-def play_lesson(lesson: Lesson) -> Played:
+def play_lesson(lesson: Lesson) -> LessonRun:
     """Run all scenes.
 
     Raises:
         BadLesson: a command cannot be done, or what a scene expects is not so.
     """
-    transcript = Transcript(Room(watch=True), without)
+    transcript = Transcript(InteractionEnv(watch=True), without)
     spans = []
     for number, scene in enumerate(lesson.scenes, 1):
         try:
@@ -54,7 +54,7 @@ def play_lesson(lesson: Lesson) -> Played:
     numbers = sorted({record.node for record in room.records} - {0})
     members = tuple((node, room.name(node)) for node in numbers)
     header = Header(program="tercet lesson", world=TRANSCRIPT_WORLD, members=members, comment=lesson.name)
-    return Played(lesson, Trace(header, tuple(room.records), False), tuple(spans))
+    return LessonRun(lesson, Trace(header, tuple(room.records), False), tuple(spans))
 
 
 def _play(transcript: Transcript, scene: Scene) -> Span:
@@ -89,7 +89,7 @@ def _unlike(transcript: Transcript, scene: Scene) -> Iterator[str]:
             yield f"expected {line!r}, but it is {found!r}"
 
 
-def play_view(played: Played) -> Play:
+def play_view(played: LessonRun) -> Play:
     """A lesson as the player takes it."""
     lesson, view = played.lesson, view_of(played.trace, title=in_language(played.lesson.title))
     pairs = zip(lesson.scenes, played.spans, strict=True)
@@ -118,11 +118,11 @@ def _shown(steps: tuple[StepView, ...], at: int, span: Span) -> bool:
     return not (steps[at].kind == "lost" and at + 1 < span.end and steps[at + 1].kind == "lost")
 
 
-def _answers(scene: Scene) -> tuple[Answer, ...]:
+def _answers(scene: Scene) -> tuple[QuizAnswer, ...]:
     """Right and wrong ones in an order that gives nothing away, the same every time."""
     if not scene.ask:
         return ()
-    answers = [Answer(scene.right, True), *(Answer(words, False) for words in scene.wrong)]
+    answers = [QuizAnswer(scene.right, True), *(QuizAnswer(words, False) for words in scene.wrong)]
     return tuple(sorted(answers, key=lambda answer: blake2b(_key(answer.text)).digest()))
 
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from .page import Play, Words, render_page
-from .pyodide_bundle import NoParts, core_script, fetch_parts
+from .pyodide_bundle import PyodideMissing, core_script, fetch_parts
 
 __all__ = ["core_option", "export_page"]
 
@@ -56,7 +56,7 @@ def _core() -> str:
         if not folder.is_dir():
             click.echo("fetching Python for browsers, 7 MB, once ...", err=True)
         fetch_parts(folder)
-    except NoParts as problem:
+    except PyodideMissing as problem:
         click.echo(f'{problem}; the page is written without "what if?", as with --core none', err=True)
         return ""
     return core_script(folder)

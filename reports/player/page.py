@@ -28,7 +28,7 @@ from ..ablations import WITHOUT
 from ..i18n import LANGUAGES, Phrase, catalogue, say
 from ..trace.view import View, view_of
 
-__all__ = ["Answer", "Play", "SceneView", "Words", "packed", "play_of", "render_page", "render_player"]
+__all__ = ["Play", "QuizAnswer", "SceneView", "Words", "packed", "play_of", "render_page", "render_player"]
 
 #: A text in one language, or by language: ``{"en": ..., "zh": ...}``.
 Words = str | dict[str, str]
@@ -39,7 +39,7 @@ _SCRIPTS = (
 )  # fmt: skip
 
 
-class Answer(msgspec.Struct, frozen=True):
+class QuizAnswer(msgspec.Struct, frozen=True):
     """One of the answers to a question."""
 
     text: Words
@@ -52,7 +52,7 @@ class SceneView(msgspec.Struct, frozen=True, kw_only=True):
     chapter: Words = ""  # begins one of that name
     say: Words = ""
     ask: Words = ""
-    answers: tuple[Answer, ...] = ()  # as they are offered
+    answers: tuple[QuizAnswer, ...] = ()  # as they are offered
     because: Words = ""
     first: int = 0
     stops: tuple[int, ...] = ()  # the steps shown; at least one

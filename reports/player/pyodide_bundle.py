@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-__all__ = ["NoParts", "core_script", "fetch_parts", "our_modules"]
+__all__ = ["PyodideMissing", "core_script", "fetch_parts", "our_modules"]
 
 PYODIDE: Final = "314.0.8"
 MSGSPEC: Final = "0.23.0"  # the first compiled for this Pyodide
@@ -44,7 +44,7 @@ _MODULES: Final = {
 }
 
 
-class NoParts(Exception):
+class PyodideMissing(Exception):
     """Pyodide or msgspec could not be fetched; the message says what to do. What is there already stays."""
 
 
@@ -82,13 +82,13 @@ def _run(*command: str) -> None:
     try:
         subprocess.run(command, check=True, capture_output=True, text=True, timeout=600)
     except FileNotFoundError:
-        raise NoParts(f"{command[0]} is not installed, and it fetches Python for browsers") from None
+        raise PyodideMissing(f"{command[0]} is not installed, and it fetches Python for browsers") from None
     except subprocess.TimeoutExpired:
-        raise NoParts(f"{command[0]} takes too long") from None
+        raise PyodideMissing(f"{command[0]} takes too long") from None
     except subprocess.CalledProcessError as problem:
         said = (problem.stderr or problem.stdout).strip().splitlines() or ["it does not say why"]
         reason = next((line for line in said if "network" in line or "code" in line), said[-1])
-        raise NoParts(f"{Path(command[0]).name} cannot fetch Python for browsers: {reason}") from None
+        raise PyodideMissing(f"{Path(command[0]).name} cannot fetch Python for browsers: {reason}") from None
 
 
 def core_script(folder: Path) -> str:

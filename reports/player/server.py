@@ -17,14 +17,14 @@ from tercet.core.trace import Trace
 from .page import Play, Words, render_page
 from .what_if import Question, Reply, answer
 
-__all__ = ["Served", "serve"]
+__all__ = ["PlayerServer", "serve"]
 
 #: A question is a few commands; nothing longer is read.
 _MOST_BYTES = 100_000
 _ASK = "what-if"
 
 
-class Served(ThreadingHTTPServer):
+class PlayerServer(ThreadingHTTPServer):
     """Serves one page on the loopback address.
 
     Args:
@@ -75,7 +75,7 @@ class Served(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     """The page by GET, answers by POST; only for pages of this very address."""
 
-    server: Served
+    server: PlayerServer
     timeout = 30
 
     def do_GET(self) -> None:
@@ -123,7 +123,7 @@ class _Handler(BaseHTTPRequestHandler):
 _HOSTS = ("127.0.0.1", "localhost")
 
 
-def serve(served: Served, *, browser: bool = True) -> None:
+def serve(served: PlayerServer, *, browser: bool = True) -> None:
     """Serve until interrupted; say where, and open it.
 
     Args:

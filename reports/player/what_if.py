@@ -17,13 +17,13 @@ from ..ablations import without
 from ..trace.notes import down_at
 from ..trace.view import View, view_of
 
-__all__ = ["Question", "Reply", "Turn", "answer", "answer_packed", "what_if"]
+__all__ = ["Branch", "Question", "Reply", "answer", "answer_packed", "what_if"]
 
 #: A chain of more turns than anybody clicks, and commands of one turn.
 MOST_TURNS = 100
 
 
-class Turn(msgspec.Struct, frozen=True):
+class Branch(msgspec.Struct, frozen=True):
     """After record ``at`` of the trace so far these commands are done."""
 
     at: int
@@ -33,7 +33,7 @@ class Turn(msgspec.Struct, frozen=True):
 class Question(msgspec.Struct, frozen=True):
     """What a page asks."""
 
-    turns: tuple[Turn, ...]
+    turns: tuple[Branch, ...]
     play: str = ""  # its name, where there are several
 
 
@@ -45,7 +45,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     trace: str = ""
 
 
-def what_if(trace: Trace, turns: tuple[Turn, ...]) -> Trace:
+def what_if(trace: Trace, turns: tuple[Branch, ...]) -> Trace:
     """The trace up to each turn's step, and what comes of its commands.
 
     Raises:

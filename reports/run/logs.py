@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from html import escape
 from typing import Final
 
-from tercet.jepsen_like.campaign.store import Told
+from tercet.jepsen_like.campaign.store import StoredLogLine
 
 from .chart import Window, shortened
 from .timeline import Steps
@@ -18,14 +18,14 @@ _LONGEST: Final = 160  # characters of a line's details
 _BEFORE_SECONDS: Final = 1.0  # what came before the moment may have led there
 
 
-def log_table(lines: Sequence[Told], window: Window, steps: Steps | None) -> str:
+def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | None) -> str:
     """The lines of a window and of the second before; "" when there are none.
 
     What a member says again and again stands there once. Of too many lines those remain that are no news of
     good order, then the last ones.
     """
     begin = max(0.0, window.begin - _BEFORE_SECONDS)
-    alike: dict[tuple[str, str], list[Told]] = {}
+    alike: dict[tuple[str, str], list[StoredLogLine]] = {}
     for line in lines:
         if begin <= line.seconds <= window.end:
             alike.setdefault((line.member, line.message), []).append(line)
@@ -39,7 +39,7 @@ def log_table(lines: Sequence[Told], window: Window, steps: Steps | None) -> str
     )
 
 
-def _row(group: Sequence[Told], steps: Steps | None) -> str:
+def _row(group: Sequence[StoredLogLine], steps: Steps | None) -> str:
     """The first of some lines that are alike, and how many more there are."""
     first = group[0]
     goes = "" if steps is None else f' data-step="{steps.upon(first.seconds)}"'

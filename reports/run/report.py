@@ -25,7 +25,7 @@ from tercet.core import __version__
 from tercet.core.trace import read_trace
 from tercet.jepsen_like.campaign.explanations import meaning_of
 from tercet.jepsen_like.campaign.known_issues import known_fault
-from tercet.jepsen_like.campaign.store import Kept, load_run, write_files
+from tercet.jepsen_like.campaign.store import StoredRun, load_run, write_files
 from tercet.jepsen_like.campaign.trust import trust_options
 from tercet.jepsen_like.history.format import History, Operation
 from tercet.net.telemetry.latencies import Latencies
@@ -54,7 +54,7 @@ def write_report(folder: Path) -> Path:
     return folder / "report.html"
 
 
-def render_report(run: Kept, name: str) -> str:
+def render_report(run: StoredRun, name: str) -> str:
     """The page. ``name`` is the run's folder as the reader would type it."""
     outcome = run.outcome
     headline, promise = meaning_of(outcome.verdict, outcome.checker, outcome.reason)
@@ -85,7 +85,7 @@ def render_report(run: Kept, name: str) -> str:
     return re.sub("%%([A-Z]+)%%", lambda place: parts[place[1]], _asset("page/page.html"))
 
 
-def _where(run: Kept) -> str:
+def _where(run: StoredRun) -> str:
     plan, outcome = run.outcome.plan, run.outcome
     members = "1 member" if plan.nodes == 1 else f"{plan.nodes} members"
     clients = "1 client" if plan.clients == 1 else f"{plan.clients} clients"
@@ -97,7 +97,7 @@ def _where(run: Kept) -> str:
     )
 
 
-def _reasons(run: Kept) -> list[str]:
+def _reasons(run: StoredRun) -> list[str]:
     """What the check said, as sentences; then what else was noticed."""
     outcome = run.outcome
     joined = "; ".join(outcome.problems)
@@ -111,7 +111,7 @@ def _sentence(text: str) -> str:
     return f"{words[:1].upper() if words.startswith('the ') else words[:1]}{words[1:]}."
 
 
-def _pictures(run: Kept, title: str) -> tuple[str, str, str]:
+def _pictures(run: StoredRun, title: str) -> tuple[str, str, str]:
     """The charts, what the members told, and the player's page in few characters ("" without a trace)."""
     members, steps, player = list[Row](), None, ""
     if run.trace:
@@ -137,7 +137,7 @@ def _pictures(run: Kept, title: str) -> tuple[str, str, str]:
     return "".join(charts), log_table(run.logs, close or whole, steps), player
 
 
-def _in_question(run: Kept) -> Sequence[Operation]:
+def _in_question(run: StoredRun) -> Sequence[Operation]:
     """What contradicts itself; for a workload that judges itself, what its clients did last."""
     core = run.verdict.core
     if run.verdict.checker != "own" or not core:
@@ -167,7 +167,7 @@ def _latencies(history: History) -> dict[str, Latencies]:
     return dict(sorted(found.items()))
 
 
-def _facts(run: Kept) -> dict[str, str]:
+def _facts(run: StoredRun) -> dict[str, str]:
     plan = run.outcome.plan
     facts = {
         "Seed": str(plan.seed),

@@ -12,7 +12,7 @@ from tercet.core.trace import Step, Trace
 from tercet.jepsen_like.history.format import Operation, Request, Txn, Watch, WatchBatch
 from tercet.jepsen_like.history.timeline import describe, shown
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.faults.nemesis import Band
+from tercet.sim.faults.nemesis import FaultInterval
 
 from ..trace.view import NEWS, View
 from .chart import Bar, Row
@@ -80,7 +80,7 @@ def failure_rows(problems: Sequence[str], steps: Steps | None) -> list[Row]:
     return rows
 
 
-def fault_rows(bands: Sequence[Band], steps: Steps | None) -> list[Row]:
+def fault_rows(bands: Sequence[FaultInterval], steps: Steps | None) -> list[Row]:
     """One row for each fault that fired."""
     rows = []
     for band in bands:

@@ -19,7 +19,7 @@ from tercet.sim.output_files import OutputFile
 
 from ..player.export import core_option, export_page
 from ..player.page import play_of
-from ..player.server import Served, serve
+from ..player.server import PlayerServer, serve
 from .cbor import load_trace, pack_trace
 from .svg import render_still
 from .text import lines_of
@@ -165,7 +165,7 @@ def play(files: tuple[Path, ...], port: int, no_browser: bool) -> None:
     whole = _read(files)
     shown = play_of(whole)
     try:
-        served = Served([shown], {shown.name: whole}, port)
+        served = PlayerServer([shown], {shown.name: whole}, port)
     except OSError as problem:
         click.echo(f"tercet trace: port {port}: {problem.strerror}; choose another with --port", err=True)
         sys.exit(2)

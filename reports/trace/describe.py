@@ -30,7 +30,7 @@ from tercet.core.raft import (
     ReadIndexReply,
     ReadIndexRequest,
     Receive,
-    Refusal,
+    Rejection,
     Role,
     SnapshotInstalled,
     SnapshotMeta,
@@ -93,7 +93,7 @@ def _rule(rule: str) -> str:
     return known.sentence if known else rule
 
 
-def refusal_text(refusal: Refusal, name: Name) -> tuple[Phrase, str]:
+def refusal_text(refusal: Rejection, name: Name) -> tuple[Phrase, str]:
     """A refusal as a sentence, and where the rule is written; the rule itself and "" when it is not known.
 
     Member ids in it become names.

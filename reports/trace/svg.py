@@ -15,7 +15,7 @@ from tercet.core.raft import Role
 from tercet.core.trace import Trace
 
 from ..i18n import say
-from .view import CHATTER, NEWS, Flight, StepView, View, view_of
+from .view import CHATTER, NEWS, InFlightMessage, StepView, View, view_of
 
 __all__ = ["render_still"]
 
@@ -161,7 +161,7 @@ class _Still:
                 f'<text class="soft role small halo" x="{start + 3}" y="{y + 34}">{escape(label)}</text>'
             )
 
-    def _flight(self, flight: Flight, last: int) -> None:
+    def _flight(self, flight: InFlightMessage, last: int) -> None:
         x1, y1, y2 = self._x(flight.left), self._y(flight.sender), self._y(flight.to)
         lost = flight.arrived < 0
         x2 = x1 + 1.6 * _STEP if lost else self._x(flight.arrived)

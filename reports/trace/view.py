@@ -42,7 +42,7 @@ from .describe import consequences, event_text, message_text, refusal_text
 from .entry_labels import entry_label
 from .notes import Links, falls, note_text
 
-__all__ = ["Flight", "StepView", "View", "view_of"]
+__all__ = ["InFlightMessage", "StepView", "View", "view_of"]
 
 QUIET, CHATTER, NEWS, MILESTONE = 0, 1, 2, 3
 VOTES, LEARNS, OUTSIDE = 0, 1, 2
@@ -51,7 +51,7 @@ VOTES, LEARNS, OUTSIDE = 0, 1, 2
 _FACTS = ("role", "term", "vote", "leader", "commit", "applied", "base", "seat", "joint")
 
 
-class Flight(msgspec.Struct, frozen=True):
+class InFlightMessage(msgspec.Struct, frozen=True):
     """A message under way. ``sender`` and ``to`` are positions in the list of nodes, steps count from 0."""
 
     sender: int
@@ -87,7 +87,7 @@ class View(msgspec.Struct, frozen=True):
     facts: tuple[tuple[str, Phrase], ...]
     nodes: tuple[tuple[str, str], ...]  # name and id in hexadecimal
     steps: tuple[StepView, ...]
-    flights: tuple[Flight, ...]
+    flights: tuple[InFlightMessage, ...]
     complete: bool = False  # every lost message is told of: all others are under way
 
 
@@ -151,7 +151,7 @@ class _Walk:
         self.ids = sorted(self.names, key=lambda node: _natural(self.names[node]))
         self.nodes = {node: _Node(place) for place, node in enumerate(self.ids)}
         self.steps: list[StepView] = []
-        self.flights: list[Flight] = []
+        self.flights: list[InFlightMessage] = []
         self.under_way: dict[bytes, deque[int]] = {}
         self.ways: dict[tuple[int, int], dict[int, bytes]] = {}  # flights under way, by sender and receiver
         self.links = Links({self.names[node]: place for place, node in enumerate(self.ids)})
@@ -372,7 +372,9 @@ class _Walk:
             self.under_way.setdefault(key, deque()).append(len(self.flights))
             self.ways.setdefault((node.place, to), {})[len(self.flights)] = key
             kind = _KINDS[type(message).__name__]
-            self.flights.append(Flight(node.place, to, len(self.steps), -1, kind, message_text(message)))
+            self.flights.append(
+                InFlightMessage(node.place, to, len(self.steps), -1, kind, message_text(message))
+            )
         return len(leaving)
 
     def _weight(self, record: Step, change: dict[str, Any], sent: int, lines: list[Phrase]) -> int:

@@ -15,10 +15,10 @@ from tercet.net.node.node import Node
 
 from ..cluster import Cluster
 
-__all__ = ["Agreement"]
+__all__ = ["ConvergenceChecker"]
 
 
-class Agreement:
+class ConvergenceChecker:
     """Asks the members' own memory, not their clients' port: nothing that they do is disturbed."""
 
     def __init__(self, cluster: Cluster) -> None:

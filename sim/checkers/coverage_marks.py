@@ -26,7 +26,7 @@ from tercet.core.raft.types import (
 )
 from tercet.net.failpoint_names import POINTS
 
-__all__ = ["EFFECTS", "LANDMARKS", "SITUATIONS", "Situations"]
+__all__ = ["EFFECTS", "LANDMARKS", "SITUATIONS", "Marks"]
 
 SITUATIONS: Final[Mapping[str, str]] = MappingProxyType({
     "log truncated": "a member's log had entries that another leader replaced",
@@ -84,7 +84,7 @@ LANDMARKS: Final[Mapping[str, str]] = MappingProxyType({
 })  # fmt: skip
 
 
-class Situations:
+class Marks:
     """Counts for the members of one cluster; a ``cluster.StepListener``."""
 
     def __init__(self) -> None:

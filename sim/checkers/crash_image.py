@@ -20,10 +20,10 @@ from tercet.net.startup.reconcile import is_void
 from ..world.backend_inode import BackendInode
 from ..world.disk import CUT_MODES, SimDisk
 
-__all__ = ["Start", "imagine_a_fall"]
+__all__ = ["CrashImage", "imagine_a_fall"]
 
 
-class Start:
+class CrashImage:
     """What a member would start from."""
 
     def __init__(self, hard_state: HardState, terms: dict[int, int], applied: int) -> None:
@@ -40,7 +40,7 @@ class Start:
         return f"term {term}, a vote for {vote:x}, and entries up to {max([self._applied, *self._terms])}"
 
 
-def imagine_a_fall(disk: SimDisk, data_dir: str, rng: random.Random) -> Start:
+def imagine_a_fall(disk: SimDisk, data_dir: str, rng: random.Random) -> CrashImage:
     """Draw a power cut that changes nothing, and start from what it leaves.
 
     Raises:
@@ -56,7 +56,7 @@ def imagine_a_fall(disk: SimDisk, data_dir: str, rng: random.Random) -> Start:
     found, meta = recover(segments, None), _meta(files.get(posixpath.join(data_dir, "member", "backend")))
     void = is_void(found, meta)
     terms = {} if void else {entry.index: entry.term for entry in found.entries}
-    return Start(found.hard_state, terms, meta.index)
+    return CrashImage(found.hard_state, terms, meta.index)
 
 
 def _meta(inode: object) -> Meta:

@@ -24,7 +24,7 @@ from tercet.core.statemachine.batch import calls_in
 from tercet.core.statemachine.definition import Definition
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .replay_process import Doing, Place, Task, receive, send
+from .replay_process import ClassRef, Doing, Task, receive, send
 
 __all__ = ["CommittedLog", "find_chance"]
 
@@ -104,9 +104,9 @@ def find_chance(machines: Sequence[Definition], entries: Sequence[Entry]) -> str
     )
 
 
-def _place(definition: Definition) -> Place:
+def _place(definition: Definition) -> ClassRef:
     machine = definition.machine
-    return Place(machine.__module__, getsourcefile(machine) or "", machine.__qualname__)
+    return ClassRef(machine.__module__, getsourcefile(machine) or "", machine.__qualname__)
 
 
 def _calls_in(entry: Entry) -> Sequence[rpc.Calls]:
@@ -127,7 +127,7 @@ def _first_difference(one: Iterable[Doing], other: Iterable[Doing]) -> int | Non
 class _Twin:
     """A twin, as a process."""
 
-    def __init__(self, circumstances: _Circumstances, places: tuple[Place, ...]) -> None:
+    def __init__(self, circumstances: _Circumstances, places: tuple[ClassRef, ...]) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tercet.sim.checkers.replay_process"],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE,
@@ -155,7 +155,7 @@ class _Twin:
 
 
 @cache
-def _twin(circumstances: _Circumstances, places: tuple[Place, ...]) -> _Twin:
+def _twin(circumstances: _Circumstances, places: tuple[ClassRef, ...]) -> _Twin:
     twin = _Twin(circumstances, places)
     atexit.register(twin.end)
     return twin

@@ -29,10 +29,10 @@ from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, P
 from ..engine.seeds import stream
 from ..world.host import Process
 from ..world.world import SimWorld
-from .crash_image import Start, imagine_a_fall
+from .crash_image import CrashImage, imagine_a_fall
 from .durable_state import DurableMember
 
-__all__ = ["PEER_PORTS", "Promises"]
+__all__ = ["PEER_PORTS", "DurabilityChecker"]
 
 #: Where members listen for each other: at the first, and after a move at the second.
 PEER_PORTS: Final = (2380, 2381)
@@ -48,7 +48,7 @@ class _Promise(NamedTuple):
     entry: int = 0
     entry_term: int = 0
 
-    def is_kept_by(self, disk: DurableMember | Start) -> bool:
+    def is_kept_by(self, disk: DurableMember | CrashImage) -> bool:
         """A start after a power cut would remember it."""
         if not self.vote:
             return disk.holds(self.entry, self.entry_term)
@@ -56,7 +56,7 @@ class _Promise(NamedTuple):
         return term > self.term or (term, vote) == (self.term, self.vote)
 
 
-class Promises:
+class DurabilityChecker:
     """Listens to the members of one cluster, of whom ``data_dir`` is the data directory; the first broken
     promise counts (``broken``)."""
 

@@ -13,7 +13,7 @@ from tercet.core.raft.quorum import reached
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, Receive, Role, Tick
 
-__all__ = ["Patience"]
+__all__ = ["LivenessChecker"]
 
 _FOLLOWER = int(Role.FOLLOWER)
 _LEADER = int(Role.LEADER)
@@ -31,7 +31,7 @@ class _Clock:
         self.heard: dict[int, int] = {}  # when each other member was heard last
 
 
-class Patience:
+class LivenessChecker:
     """A ``cluster.StepListener``; the first wait that is too long counts (``broken``)."""
 
     def __init__(self) -> None:

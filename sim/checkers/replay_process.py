@@ -23,10 +23,10 @@ from tercet.core.statemachine.declare import StateMachine
 from tercet.core.statemachine.definition import Definition, Function, definition_of
 from tercet.net.startup.state_machine_loader import import_file
 
-__all__ = ["Doing", "Place", "Task", "receive", "send"]
+__all__ = ["ClassRef", "Doing", "Task", "receive", "send"]
 
 
-class Place(msgspec.Struct, frozen=True):
+class ClassRef(msgspec.Struct, frozen=True):
     """Where a class is."""
 
     module: str
@@ -38,7 +38,7 @@ class Task(msgspec.Struct, frozen=True):
     """What a twin is told first."""
 
     path: list[str]  # to import from
-    places: list[Place]
+    places: list[ClassRef]
     clock: float  # Unix seconds at which it is started, and stays
     twice: bool
 
@@ -60,7 +60,7 @@ def receive(pipe: IO[bytes], kind: Any) -> Any:
     return msgspec.msgpack.decode(pipe.read(int.from_bytes(head, "big")), type=kind) if head else None
 
 
-def _load(place: Place) -> type[StateMachine]:
+def _load(place: ClassRef) -> type[StateMachine]:
     try:
         module = import_module(place.module)
     except ImportError:

@@ -24,7 +24,7 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
 from tercet.net.node.node import Node
 
-__all__ = ["EVERY_SECONDS", "Afresh"]
+__all__ = ["EVERY_SECONDS", "RestartChecker"]
 
 #: Of virtual time, between two looks at a member's disk.
 EVERY_SECONDS: Final = 0.5
@@ -42,7 +42,7 @@ def _dicts(machine: Machine) -> dict[str, list[object]]:
     }
 
 
-class Afresh:
+class RestartChecker:
     """A ``cluster.StepListener``; the first difference counts (``broken``).
 
     Args:

@@ -12,7 +12,7 @@ from ..world.host import Process
 from ..world.world import SimWorld
 from .invariants import Invariants, Violation
 
-__all__ = ["Watch"]
+__all__ = ["SafetyChecker"]
 
 P = ParamSpec("P")
 
@@ -28,7 +28,7 @@ class _Step(NamedTuple):
     state: RaftState
 
 
-class Watch:
+class SafetyChecker:
     """Watches the members' cores for breaches of Raft's figure 3; the first one counts.
 
     A member that blocks is simulated ahead of time: what it does then counts when its time comes, and never

@@ -16,13 +16,13 @@ from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied
 from tercet.net.node.node import Node
 
-__all__ = ["EVERY", "Lockstep"]
+__all__ = ["EVERY", "StateChecker"]
 
 #: Entries after which a member is hashed where nobody was before.
 EVERY: Final = 64
 
 
-class Lockstep:
+class StateChecker:
     """A ``cluster.StepListener``; the first difference counts.
 
     ``node_of`` gives what started last on a host, None before anything has.

@@ -11,17 +11,17 @@ from ..cluster import StepListener
 from ..faults.divergence import FalseAlarmChecker
 from ..world.world import SimWorld
 from .determinism import CommittedLog, find_chance
-from .durability import Promises
-from .liveness import Patience
-from .restart import Afresh
-from .safety import Watch
+from .durability import DurabilityChecker
+from .liveness import LivenessChecker
+from .restart import RestartChecker
+from .safety import SafetyChecker
 from .serving import ServingChecker
-from .state import Lockstep
+from .state import StateChecker
 
-__all__ = ["Judges"]
+__all__ = ["Checkers"]
 
 
-class Judges:
+class Checkers:
     """The judges of one run.
 
     Args:
@@ -32,11 +32,15 @@ class Judges:
     def __init__(
         self, sim: SimWorld, node: Callable[[str], Node | None], machines: Sequence[Definition]
     ) -> None:
-        self._watch = Watch(sim)
+        self._watch = SafetyChecker(sim)
         self._judges = (
-            Promises(sim), Lockstep(node), Afresh(node, lambda: sim.now), Patience(), FalseAlarmChecker(node),
+            DurabilityChecker(sim),
+            StateChecker(node),
+            RestartChecker(node, lambda: sim.now),
+            LivenessChecker(),
+            FalseAlarmChecker(node),
             ServingChecker(node),
-        )  # fmt: skip
+        )
         self._frozen: list[str] | None = None
         self._machines = machines
         self._log = CommittedLog()

@@ -28,9 +28,9 @@ from typing import Any, TypeAlias, TypeVar
 import trio
 
 from . import escape_guard
-from .fast_scheduler import Turns, ignore_wake_ups, turns_of_trio
+from .fast_scheduler import FastScheduler, ignore_wake_ups, turns_of_trio
 from .interrupts import asking_to_end
-from .seeds import Gate, deterministic_scheduling
+from .seeds import SchedulerHook, deterministic_scheduling
 
 __all__ = ["SECOND", "Engine", "EventFunction", "Livelock", "SimulationStuck", "seconds_to_ns"]
 
@@ -79,7 +79,7 @@ class Engine(trio.abc.Clock):
         *,
         full_log: bool = False,
         stand_ins: escape_guard.StandIns | None = None,
-        gate: Gate | None = None,
+        gate: SchedulerHook | None = None,
     ) -> None:
         self.seed = seed
         self.now = 0  # ns; only this class writes it
@@ -99,7 +99,7 @@ class Engine(trio.abc.Clock):
         self._failure: BaseException | None = None
         self._stand_ins = stand_ins or {}
         self._gate = gate
-        self._turns_of_trio: Turns | None = None
+        self._turns_of_trio: FastScheduler | None = None
 
     # -- scheduling -------------------------------------------------------------------------------
 

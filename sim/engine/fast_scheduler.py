@@ -1,9 +1,9 @@
 """Trio's turns, taken by the simulated clock itself while nothing but virtual time can happen.
 
 Between two turns Trio asks the operating system for events, looks for deadlines of its own and calls
-instruments. A simulated world has none of these, and most of its turns run one task. So ``Turns`` runs the
-tasks that an event has woken as ``trio._core._run.unrolled_run`` would, in the same order, and hands back to
-Trio as soon as there is anything else to see to.
+instruments. A simulated world has none of these, and most of its turns run one task. So ``FastScheduler``
+runs the tasks that an event has woken as ``trio._core._run.unrolled_run`` would, in the same order, and
+hands back to Trio as soon as there is anything else to see to.
 
 It needs private names of Trio. ``turns_of_trio`` gives None where one is missing; then Trio does it all:
 slower, with the same digests.
@@ -22,14 +22,14 @@ import trio
 import trio._core._run as _trio_run
 import trio._core._traps as _trio_traps
 
-__all__ = ["Turns", "ignore_wake_ups", "turns_of_trio"]
+__all__ = ["FastScheduler", "ignore_wake_ups", "turns_of_trio"]
 
 #: So many turns while virtual time stands still, then Trio goes on, and counts.
 _TURNS_MAX: Final = 1000
 _birth = attrgetter("_counter")
 
 
-class Turns:
+class FastScheduler:
     """The turns of the Trio loop that runs in this thread."""
 
     def __init__(self) -> None:
@@ -103,10 +103,10 @@ class Turns:
         del self._context.task
 
 
-def turns_of_trio() -> Turns | None:
+def turns_of_trio() -> FastScheduler | None:
     """Those of the loop that runs now; to be called in a task."""
     try:
-        return Turns()
+        return FastScheduler()
     except AttributeError:
         return None
 

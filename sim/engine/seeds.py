@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeAlias
 import trio
 import trio._core._run as _trio_run
 
-__all__ = ["Gate", "SchedulerChanged", "Shuffle", "deterministic_scheduling", "stream", "strike"]
+__all__ = ["SchedulerChanged", "SchedulerHook", "Shuffle", "deterministic_scheduling", "stream", "strike"]
 
 _FLAG = "_ALLOW_DETERMINISTIC_SCHEDULING"
 _RANDOM = "_r"
@@ -42,7 +42,7 @@ def stream(seed: int, purpose: str, node: str = "") -> random.Random:
     return random.Random(f"{seed}/{purpose}/{node}")
 
 
-class Gate(Protocol):
+class SchedulerHook(Protocol):
     """Stands between Trio and the tasks that could run now."""
 
     @property
@@ -57,7 +57,7 @@ class Gate(Protocol):
 
 
 @contextmanager
-def deterministic_scheduling(seed: int, gate: Gate | None = None) -> Iterator[None]:
+def deterministic_scheduling(seed: int, gate: SchedulerHook | None = None) -> Iterator[None]:
     """Let ``trio.run`` inside the body order its tasks by ``seed`` alone.
 
     Args:
@@ -100,7 +100,7 @@ class _Order(random.Random):
 
 
 class _Gated(random.Random):
-    def __init__(self, order: _Order, gate: Gate) -> None:
+    def __init__(self, order: _Order, gate: SchedulerHook) -> None:
         super().__init__(0)
         self._order, self._gate = order, gate
 

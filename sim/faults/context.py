@@ -6,16 +6,16 @@ from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
 from ..world.link import Link
-from ..world.overrides import Layers
+from ..world.overrides import Overrides
 from ..world.world import SimWorld
 from .catalog import Fault
 
-__all__ = ["Breaker", "Mend", "Stage", "cut", "others"]
+__all__ = ["Breaker", "FaultContext", "Mend", "cut", "others"]
 
 Mend: TypeAlias = Callable[[], None]
 
 
-class Stage(Protocol):
+class FaultContext(Protocol):
     """Where faults are carried out."""
 
     @property
@@ -26,7 +26,7 @@ class Stage(Protocol):
         """The hosts that faults may hit."""
 
     @property
-    def layers(self) -> Layers:
+    def layers(self) -> Overrides:
         """The values that faults have set."""
 
     def arm(self, fault: Fault, name: str, operation: str) -> Mend | None:
@@ -43,10 +43,10 @@ class Stage(Protocol):
         """Let the operator do something; None without an operator, or when there is nothing to do."""
 
 
-Breaker: TypeAlias = Callable[[Stage, Fault, tuple[str, ...]], Mend | None]
+Breaker: TypeAlias = Callable[[FaultContext, Fault, tuple[str, ...]], Mend | None]
 
 
-def others(stage: Stage, names: tuple[str, ...]) -> list[str]:
+def others(stage: FaultContext, names: tuple[str, ...]) -> list[str]:
     """The hosts that faults may hit, without these."""
     return [name for name in stage.nodes if name not in names]
 

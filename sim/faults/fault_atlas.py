@@ -15,12 +15,12 @@ from ..engine.seeds import stream
 from ..world.world import SimWorld
 from .wal_corruption import DAMAGES
 
-__all__ = ["Ward", "only"]
+__all__ = ["FaultAtlas", "only"]
 
 _POLL_SECONDS = 0.05
 
 
-class Ward:
+class FaultAtlas:
     """Takes members of one cluster in; at most one at a time, which the caller sees to."""
 
     def __init__(self, sim: SimWorld, cluster: Cluster) -> None:

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from ..engine.engine import SECOND
 from ..world.link import Link
 from .catalog import Fault, point_of
-from .context import Breaker, Mend, Stage, cut, others
+from .context import Breaker, FaultContext, Mend, cut, others
 from .message_faults import WIRE
 from .rare_point import trouble
 from .wal_corruption import DAMAGES
@@ -28,36 +28,36 @@ ARMED = frozenset({
 })  # fmt: skip
 
 
-def _around(stage: Stage, name: str) -> list[Link]:
+def _around(stage: FaultContext, name: str) -> list[Link]:
     """Every link of a host to and from every other host of the world, clients included."""
     everybody = list(stage.sim.hosts)
     network = stage.sim.network
     return network.links([name], everybody) + network.links(everybody, [name])
 
 
-def _partition(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _partition(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     far = others(stage, targets)
     network = stage.sim.network
     links = network.links(targets, far) + network.links(far, targets)
     return cut(links) if links else None
 
 
-def _one_way(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _one_way(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     links = stage.sim.network.links(targets[:1], targets[1:])
     return cut(links) if links else None
 
 
-def _deaf(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _deaf(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     links = stage.sim.network.links(others(stage, targets), targets)
     return cut(links) if links else None
 
 
-def _mute(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _mute(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     links = stage.sim.network.links(targets, others(stage, targets))
     return cut(links) if links else None
 
 
-def _bridge(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _bridge(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     far = others(stage, targets)
     half = len(far) // 2
     network = stage.sim.network
@@ -65,7 +65,7 @@ def _bridge(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None
     return cut(links) if links else None
 
 
-def _ring(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _ring(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     """Host i hears only itself and the hosts after it that make a majority."""
     nodes = stage.nodes
     count = len(nodes)
@@ -77,11 +77,11 @@ def _ring(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return cut(links) if links else None
 
 
-def _latency(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _latency(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     return _lengthen(_around(stage, targets[0]), fault)
 
 
-def _distance(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _distance(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     """What clients tell each other comes to a member before it hears of it from the others."""
     return _lengthen(stage.sim.network.links(stage.nodes, stage.nodes), fault)
 
@@ -100,7 +100,7 @@ def _lengthen(links: list[Link], fault: Fault) -> Mend:
     return mend
 
 
-def _set_on_links(stage: Stage, links: list[Link], field: str, value: float) -> Mend:
+def _set_on_links(stage: FaultContext, links: list[Link], field: str, value: float) -> Mend:
     """Set a field of links whose own value is 0."""
     mends = [stage.layers.put(link, field, value, 0) for link in links]
 
@@ -111,22 +111,22 @@ def _set_on_links(stage: Stage, links: list[Link], field: str, value: float) -> 
     return mend
 
 
-def _loss(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _loss(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     return _set_on_links(stage, _around(stage, targets[0]), "loss", fault.amount / 100)
 
 
-def _bandwidth(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _bandwidth(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     rate = max(1, fault.amount) * 1000
     return _set_on_links(stage, _around(stage, targets[0]), "bytes_per_second", rate)
 
 
-def _chunks(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _chunks(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     everybody = list(stage.sim.hosts)
     links = stage.sim.network.links(everybody, everybody)
     return _set_on_links(stage, links, "chunk_rate", fault.amount / 100)
 
 
-def _clog(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _clog(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     links = stage.sim.network.links(list(stage.sim.hosts), targets)
     for link in links:
         link.clogged += 1
@@ -138,25 +138,25 @@ def _clog(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
     return mend
 
 
-def _reset(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _reset(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     sim = stage.sim
     host = sim.host(targets[0])
     count = sum(sim.network.reset_between(host, other) for other in list(sim.hosts.values()))
     return _nothing if count else None
 
 
-def _half_open(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _half_open(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     sim = stage.sim
     host = sim.host(targets[0])
     count = sum(sim.network.halve_between(host, other) for other in list(sim.hosts.values()))
     return _nothing if count else None
 
 
-def _refuse(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _refuse(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return _on_host(stage, targets[0], "refuses", True, False)
 
 
-def _on_host(stage: Stage, name: str, field: str, value: bool, after: bool) -> Mend | None:
+def _on_host(stage: FaultContext, name: str, field: str, value: bool, after: bool) -> Mend | None:
     host = stage.sim.host(name)
     if getattr(host, field) == value:
         return None
@@ -164,11 +164,11 @@ def _on_host(stage: Stage, name: str, field: str, value: bool, after: bool) -> M
     return lambda: setattr(host, field, after)
 
 
-def _lost_keep_alives(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _lost_keep_alives(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return cut(stage.sim.network.links(targets, others(stage, targets)))
 
 
-def _slow_watcher(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _slow_watcher(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     """Events pile up at the members; then the watcher must go on from where it was."""
     links = stage.sim.network.links(others(stage, targets), targets)
     faster = _set_on_links(stage, links, "bytes_per_second", max(1, fault.amount) * 1000)
@@ -183,27 +183,27 @@ def _slow_watcher(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend 
 def _of_client(breaker: Breaker) -> Breaker:
     """Nothing happens to a client that is not there."""
 
-    def on_client(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+    def on_client(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
         return breaker(stage, fault, targets) if targets[0] in stage.sim.hosts else None
 
     return on_client
 
 
-def _insist(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _insist(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return stage.layers.put(stage.sim, "clients_insist", True, False)
 
 
-def _kill(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _kill(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     name = targets[0]
     return (lambda: _restart(stage, name)) if stage.sim.kill(name) else None
 
 
-def _power_cut(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _power_cut(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     name = targets[0]
     return (lambda: _restart(stage, name)) if stage.sim.crash(name) else None
 
 
-def _power_cut_all(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _power_cut_all(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     down = [name for name in stage.nodes if stage.sim.crash(name)]
 
     def mend() -> None:
@@ -213,23 +213,23 @@ def _power_cut_all(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend
     return mend if down else None
 
 
-def _restart(stage: Stage, name: str) -> None:
+def _restart(stage: FaultContext, name: str) -> None:
     stage.sim.restart(name)
 
 
-def _crash_at_disk(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _crash_at_disk(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return stage.arm(fault, targets[0], "disk")
 
 
-def _crash_at_network(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _crash_at_network(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return stage.arm(fault, targets[0], "network")
 
 
-def _crash_in_sync(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _crash_in_sync(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return stage.arm(fault, targets[0], "sync")
 
 
-def _torn_write(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _torn_write(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     armed = stage.arm(fault, targets[0], "sync")
     if armed is None:
         return None
@@ -242,19 +242,19 @@ def _torn_write(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | 
     return mend
 
 
-def _crash_at_point(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _crash_at_point(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return stage.arm(fault, targets[0], point_of(fault.kind) or "point")
 
 
-def _crash_at_rare_point(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _crash_at_rare_point(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return stage.arm(fault, targets[0], "rare-point")
 
 
-def _pause_at_step(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _pause_at_step(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return stage.arm(fault, targets[0], "step")
 
 
-def _pause(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _pause(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     name = targets[0]
     if stage.sim.host(name).paused or not stage.sim.running(name):
         return None
@@ -265,35 +265,35 @@ def _pause(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
 def _stall(point: str) -> Breaker:
     """The program stands still whenever it comes by a point."""
 
-    def breaker(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+    def breaker(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
         host = stage.sim.host(targets[0])
         return stage.layers.put(host, "stalls", {point: max(1, fault.amount) * _MS}, {})
 
     return breaker
 
 
-def _slow_cpu(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _slow_cpu(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     host = stage.sim.host(targets[0])
     return stage.layers.put(host, "step_ns", max(1, fault.amount) * 1000, 0)
 
 
-def _clock_rate(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _clock_rate(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     clock = stage.sim.host(targets[0]).clock
     return stage.layers.put(clock, "rate_ppm", 1_000_000 + fault.amount, 1_000_000)
 
 
-def _clock_skew(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _clock_skew(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     clock = stage.sim.host(targets[0]).clock
     clock.jump(fault.amount * _MS)
     return lambda: clock.jump(-fault.amount * _MS)
 
 
-def _clock_leap(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _clock_leap(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     stage.sim.host(targets[0]).clock.advance(fault.amount * _MS)
     return _nothing
 
 
-def _clock_strobe(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _clock_strobe(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     clock = stage.sim.host(targets[0]).clock
     state = {"on": True, "ahead": False}
 
@@ -312,24 +312,24 @@ def _clock_strobe(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
     return mend
 
 
-def _slow_disk(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _slow_disk(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     disk = stage.sim.host(targets[0]).disk
     return stage.layers.put(disk, "slow_factor", max(1, fault.amount), 1)
 
 
-def _disk_full(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _disk_full(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     disk = stage.sim.host(targets[0]).disk
     return _then_restart(
         stage, targets[0], stage.layers.put(disk, "capacity", disk.used() + fault.amount * 1000, None)
     )
 
 
-def _disk_errors(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _disk_errors(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     disk = stage.sim.host(targets[0]).disk
     return _then_restart(stage, targets[0], stage.layers.put(disk, "error_rate", fault.amount / 100, 0.0))
 
 
-def _then_restart(stage: Stage, name: str, mend: Mend) -> Mend:
+def _then_restart(stage: FaultContext, name: str, mend: Mend) -> Mend:
     def both() -> None:
         mend()
         _restart(stage, name)
@@ -337,12 +337,12 @@ def _then_restart(stage: Stage, name: str, mend: Mend) -> Mend:
     return both
 
 
-def _lying_disk(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def _lying_disk(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     disk = stage.sim.host(targets[0]).disk
     return stage.layers.put(disk, "lying", True, False)
 
 
-def _operate(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _operate(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return stage.operate(fault, targets)
 
 

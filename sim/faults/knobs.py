@@ -26,16 +26,16 @@ from tercet.net.config import MemberConfig
 
 from ..engine.seeds import stream
 
-__all__ = ["LIMIT", "MEMBER_SIZES", "SIZES", "Sizes", "draw_sizes", "holders", "in_force", "member_options"]
+__all__ = ["KNOBS", "LIMIT", "MEMBER_KNOBS", "Knobs", "draw_knobs", "holders", "in_force", "member_options"]
 
 #: By name, only what is not as usual.
-Sizes: TypeAlias = Mapping[str, int]
+Knobs: TypeAlias = Mapping[str, int]
 
 #: What names of ``MemberConfig.limits`` begin with.
 LIMIT: Final = "limits."
 
 #: What every run of seconds needs small: to let its log go, send snapshots, read values back from disk.
-MEMBER_SIZES: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
+MEMBER_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "wal_segment_bytes": (16_384, 65_536, 262_144, 1_048_576),
     "snapshot_count": (20, 50, 100, 300, 100_000),
     "snapshot_catchup_entries": (3, 20, 50),
@@ -44,8 +44,8 @@ MEMBER_SIZES: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 })  # fmt: skip
 
 #: Name -> the small values to draw from.
-SIZES: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
-    **MEMBER_SIZES,
+KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
+    **MEMBER_KNOBS,
     "wal_segment_bytes": (4_096, 16_384, 65_536, 262_144, 1_048_576),
     "snapshot_count": (5, 20, 50, 100, 300, 100_000),
     "max_inflight_bytes": (3_000, 20_000),
@@ -132,27 +132,27 @@ _OFTEN: Final[Mapping[str, float]] = MappingProxyType({
     "net.server.v2.keys.LONG_NODES": 0.4,
     "sim.world.connection.CAPACITY": 0.4,
 })  # fmt: skip
-#: How many of the sizes beyond ``MEMBER_SIZES`` a run has small; one of these for each seed.
+#: How many of the sizes beyond ``MEMBER_KNOBS`` a run has small; one of these for each seed.
 _SHARES: Final = (0.0, 0.05, 0.15, 0.4)
 
 
-def draw_sizes(seed: int) -> dict[str, int]:
+def draw_knobs(seed: int) -> dict[str, int]:
     """The sizes of a run, a function of its seed; what is not in there is as usual."""
     rng = stream(seed, "sizes")
     share = rng.choice(_SHARES)
     found = {}
-    for name, small in SIZES.items():
+    for name, small in KNOBS.items():
         drawn, value = rng.random(), rng.choice(small)
-        if drawn < max(share, _OFTEN.get(name, 0.0)) or name in MEMBER_SIZES:
+        if drawn < max(share, _OFTEN.get(name, 0.0)) or name in MEMBER_KNOBS:
             found[name] = value
     return found
 
 
-def member_options(sizes: Sizes) -> dict[str, Any]:
+def member_options(sizes: Knobs) -> dict[str, Any]:
     """All fields of ``MemberConfig`` that sizes decide: those that ``sizes`` do not name are as usual."""
     usual = MemberConfig()
     options: dict[str, Any] = {
-        name: sizes.get(name, getattr(usual, name)) for name in SIZES if "." not in name
+        name: sizes.get(name, getattr(usual, name)) for name in KNOBS if "." not in name
     }
     options["limits"] = {
         name.removeprefix(LIMIT): value for name, value in sizes.items() if name.startswith(LIMIT)
@@ -161,14 +161,14 @@ def member_options(sizes: Sizes) -> dict[str, Any]:
 
 
 @contextmanager
-def in_force(sizes: Sizes) -> Iterator[None]:
+def in_force(sizes: Knobs) -> Iterator[None]:
     """Give the constants among them these values, in this process, while the body runs.
 
     Raises:
         ValueError: there is no such size; nothing was changed.
     """
-    if unknown := [name for name in sizes if name not in SIZES]:
-        raise ValueError(no_such("size", unknown[0], SIZES))
+    if unknown := [name for name in sizes if name not in KNOBS]:
+        raise ValueError(no_such("size", unknown[0], KNOBS))
     usual = _usual_constants()
     chosen = {name: value for name, value in sizes.items() if name in usual}
     _bind(chosen)
@@ -178,7 +178,7 @@ def in_force(sizes: Sizes) -> Iterator[None]:
         _bind({name: usual[name] for name in chosen})
 
 
-def _bind(constants: Sizes) -> None:
+def _bind(constants: Knobs) -> None:
     for name, value in constants.items():
         for module in holders(name):
             setattr(module, name.rpartition(".")[2], value)
@@ -202,6 +202,6 @@ def holders(name: str) -> tuple[ModuleType, ...]:
 
 
 @cache
-def _usual_constants() -> Sizes:
-    names = [name for name in SIZES if "." in name and not name.startswith(LIMIT)]
+def _usual_constants() -> Knobs:
+    names = [name for name in KNOBS if "." in name and not name.startswith(LIMIT)]
     return {name: getattr(holders(name)[0], name.rpartition(".")[2]) for name in names}

@@ -10,7 +10,7 @@ from typing import Final
 from ..engine.engine import SECOND
 from ..world.message_proxy import Proxy
 from .catalog import Fault
-from .context import Breaker, Mend, Stage, cut, others
+from .context import Breaker, FaultContext, Mend, cut, others
 
 __all__ = ["WIRE"]
 
@@ -25,7 +25,7 @@ _WITHHELD: Final[Mapping[str, frozenset[str]]] = MappingProxyType({
 })  # fmt: skip
 
 
-def _between(stage: Stage, name: str, field: str, value: object, normal: object) -> Mend | None:
+def _between(stage: FaultContext, name: str, field: str, value: object, normal: object) -> Mend | None:
     """Put faulty proxies between a member and the others; the connections through them begin anew."""
     sim, far = stage.sim, others(stage, (name,))
     mends: list[Mend] = []
@@ -43,33 +43,33 @@ def _between(stage: Stage, name: str, field: str, value: object, normal: object)
     return mend if mends else None
 
 
-def _reset(stage: Stage, name: str, far: list[str]) -> None:
+def _reset(stage: FaultContext, name: str, far: list[str]) -> None:
     for other in far:
         stage.sim.network.reset_between(stage.sim.host(name), stage.sim.host(other))
 
 
-def _duplicate(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _duplicate(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return _between(stage, targets[0], "repeat_rate", fault.amount / 100, 0.0)
 
 
-def _reorder(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _reorder(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return _between(stage, targets[0], "delay_rate", fault.amount / 100, 0.0)
 
 
-def _corrupt(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _corrupt(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return _between(stage, targets[0], "damage_rate", fault.amount / 100, 0.0)
 
 
-def _filter(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _filter(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     return _between(stage, targets[0], "withheld", _WITHHELD[fault.kind], frozenset())
 
 
-def _black_hole(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _black_hole(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     """Cut a member off until it needs a snapshot, or the fault's time is over."""
     return _until_left_behind(stage, targets[0], lambda mend: stage.over(mend))
 
 
-def _cut_snapshot(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
+def _cut_snapshot(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
     """The same; then every connection that brings it a snapshot breaks, until the fault's time is over."""
     broken = _between(stage, targets[0], "snapshot_frames", fault.amount, 0)
     alone = _until_left_behind(stage, targets[0], lambda mend: mend())
@@ -83,7 +83,7 @@ def _cut_snapshot(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend 
     return mend
 
 
-def _until_left_behind(stage: Stage, name: str, then: Callable[[Mend], None]) -> Mend | None:
+def _until_left_behind(stage: FaultContext, name: str, then: Callable[[Mend], None]) -> Mend | None:
     """What was sent meanwhile is lost for good: the connections break, too."""
     far = others(stage, (name,))
     links = stage.sim.network.links([name], far) + stage.sim.network.links(far, [name])

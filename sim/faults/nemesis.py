@@ -1,6 +1,7 @@
 """Carry a schedule of faults out in a world, and take every fault back.
 
-``sim.faults.injectors`` knows what each kind does. ``Chaos`` plays a schedule on the engine's heap, resolves
+``sim.faults.injectors`` knows what each kind does. ``Nemesis`` plays a schedule on the engine's heap,
+resolves
 "leader" at the moment a fault begins, counts what fired, and remembers when and on whom: the bands of a
 report.
 """
@@ -14,21 +15,21 @@ import msgspec
 
 from tercet.core.errors import Corruption
 
-from ..world.overrides import Layers
+from ..world.overrides import Overrides
 from ..world.world import SimWorld
 from .catalog import AT_POINT, KINDS, LEADER, Fault, Schedule, point_of
 from .context import Mend
 from .fault_atlas import only
 from .injectors import ARMED, BREAKERS
 
-__all__ = ["Band", "Chaos"]
+__all__ = ["FaultInterval", "Nemesis"]
 
 _MS = 1_000_000
 
 Breaking: TypeAlias = Callable[[Fault, tuple[str, ...]], Mend | None]
 
 
-class Band(msgspec.Struct):
+class FaultInterval(msgspec.Struct):
     """A fault that fired: on whom, from when until when (virtual seconds; None: it is still on)."""
 
     kind: str
@@ -38,7 +39,7 @@ class Band(msgspec.Struct):
     amount: int = 0
 
 
-class Chaos:
+class Nemesis:
     """Plays one schedule.
 
     Args:
@@ -59,19 +60,21 @@ class Chaos:
     ) -> None:
         self.sim = sim
         self.nodes = tuple(nodes)
-        self.bands: list[Band] = []
+        self.bands: list[FaultInterval] = []
         self.fired: dict[str, int] = {}
         #: Told of every fault that begins ("fault", "crash") or ends ("heal"), with a text.
         self.on_change: Callable[[str, str], None] | None = None
         self._leader = leader
         self._operator = operator
         self._left_behind = left_behind
-        self._active: dict[int, tuple[Band, Mend]] = {}
+        self._active: dict[int, tuple[FaultInterval, Mend]] = {}
         self._number = 0
         self._healed = False
-        self.layers = Layers()
-        self._starting: Band | None = None  # of the fault whose breaker runs
-        self._armed: dict[tuple[str, str], Band] = {}  # (host, operation) -> the crash that waits for it
+        self.layers = Overrides()
+        self._starting: FaultInterval | None = None  # of the fault whose breaker runs
+        self._armed: dict[
+            tuple[str, str], FaultInterval
+        ] = {}  # (host, operation) -> the crash that waits for it
         sim.on_crash_point = self._crashed_at_point
 
     def play(self, schedule: Schedule) -> None:
@@ -128,7 +131,7 @@ class Chaos:
         targets = self._resolve(fault)
         if targets is None:
             return None
-        band = self._starting = Band(fault.kind, targets, self.sim.now, amount=fault.amount)
+        band = self._starting = FaultInterval(fault.kind, targets, self.sim.now, amount=fault.amount)
         kind = AT_POINT if point_of(fault.kind) else fault.kind
         mend = BREAKERS[kind](self, fault, targets)
         if mend is None:
@@ -139,15 +142,15 @@ class Chaos:
         self._active[self._number] = (band, mend)
         return self._number
 
-    def _count(self, band: Band) -> None:
+    def _count(self, band: FaultInterval) -> None:
         self.fired[band.kind] = self.fired.get(band.kind, 0) + 1
         self.bands.append(band)
         self._tell("fault", band)
 
-    def _has_fired(self, band: Band) -> bool:
+    def _has_fired(self, band: FaultInterval) -> bool:
         return any(band is fired for fired in reversed(self.bands))
 
-    def _tell(self, what: str, band: Band) -> None:
+    def _tell(self, what: str, band: FaultInterval) -> None:
         if self.on_change is not None:
             self.on_change(what, f"{band.kind} {' '.join(band.targets)}".strip())
 

@@ -17,13 +17,13 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.world import World
 
 from ..cluster import Cluster
 from ..world.world import SimWorld
 from .catalog import Fault
-from .fault_atlas import Ward
+from .fault_atlas import FaultAtlas
 from .wal_corruption import DAMAGES
 
 __all__ = ["CONFIGURATIONS", "LOGIN", "OPERATIONS", "USER", "Operator", "ask", "logged_in"]
@@ -51,7 +51,7 @@ _CHANGING: Final = _HARMING | {"grow", "replace", "rolling-restart"}
 _SIGNED_OUT: Final = ("etcdserver: user name is empty", "etcdserver: invalid auth token")
 
 Mend: TypeAlias = Callable[[], None]
-_Job: TypeAlias = "Callable[[Operator, Client, _Task], Awaitable[None]]"
+_Job: TypeAlias = "Callable[[Operator, RpcClient, _Task], Awaitable[None]]"
 
 
 class _Task:
@@ -73,7 +73,7 @@ class Operator:
         self._hosts: list[str] = []
         self._fresh = len(cluster.names)  # members there have been
         self._changing: str | None = None  # the host of the job that changes who is a member
-        self.ward = Ward(sim, cluster)
+        self.ward = FaultAtlas(sim, cluster)
 
     @property
     def busy(self) -> tuple[str, ...]:
@@ -118,7 +118,7 @@ class Operator:
 
     # -- jobs -------------------------------------------------------------------------------------
 
-    async def compact(self, client: Client, task: _Task) -> None:
+    async def compact(self, client: RpcClient, task: _Task) -> None:
         """Compact again and again, keeping ``amount`` revisions; every second time wait for the dropping."""
         physical = False
         while not task.ending:
@@ -133,14 +133,14 @@ class Operator:
                 pass
             await client.world.clock.sleep(_COMPACTION_SECONDS)
 
-    async def defragment(self, client: Client, task: _Task) -> None:
+    async def defragment(self, client: RpcClient, task: _Task) -> None:
         """Defragment one member, once."""
         url = self._cluster.client_url(task.target)
         one = open_client(client.world, (url,), request_timeout=_REQUEST_SECONDS, login=LOGIN)
         async with one as member:
             await _try(member, "Maintenance/Defragment", rpc.DefragmentRequest())
 
-    async def move_leader(self, client: Client, task: _Task) -> None:
+    async def move_leader(self, client: RpcClient, task: _Task) -> None:
         """Ask the leader of the moment to hand over to the target."""
         leader = self._cluster.leader()
         if leader is None or leader not in self._cluster.names:
@@ -154,7 +154,7 @@ class Operator:
         async with one as member:
             await _try(member, "Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=target))
 
-    async def grow(self, client: Client, task: _Task) -> None:
+    async def grow(self, client: RpcClient, task: _Task) -> None:
         """Add a member, as a learner first when ``amount`` is 1; at the end remove it again."""
         name = self._new_name()
         if not await self._add(client, name, learner=task.fault.amount == 1):
@@ -168,7 +168,7 @@ class Operator:
         await client.world.clock.sleep(_STOP_SECONDS)
         self._sim.kill(name)
 
-    async def replace(self, client: Client, task: _Task) -> None:
+    async def replace(self, client: RpcClient, task: _Task) -> None:
         """Remove a member; another, on a new machine, takes its place."""
         if not await self._remove(client, task.target, give_up=True):
             return
@@ -177,7 +177,7 @@ class Operator:
         while not added:
             added = await self._add(client, self._new_name(), learner=False)
 
-    async def restart(self, client: Client, task: _Task) -> None:
+    async def restart(self, client: RpcClient, task: _Task) -> None:
         """Start each member anew with other flags and at another peer URL, one after the other, each when the
         one before serves."""
         flags = CONFIGURATIONS[(task.fault.amount - 1) % len(CONFIGURATIONS)]
@@ -194,12 +194,12 @@ class Operator:
                 if self._cluster.nodes.get(name) is not before:
                     break
 
-    async def wipe(self, client: Client, task: _Task) -> None:
+    async def wipe(self, client: RpcClient, task: _Task) -> None:
         """A machine loses its disk: its member is removed, and added again with nothing."""
         self.ward.admit(task.target)
         await self._renew(client, task.target)
 
-    async def damage(self, client: Client, task: _Task) -> None:
+    async def damage(self, client: RpcClient, task: _Task) -> None:
         """Damage a member's log while it is off: it must notice, and is renewed."""
         self.ward.admit(task.target)
         found = await self.ward.finds(task.target, task.fault.kind)
@@ -209,7 +209,7 @@ class Operator:
             self.ward.discharge()
             self._sim.restart(task.target)
 
-    async def forget(self, client: Client, task: _Task) -> None:
+    async def forget(self, client: RpcClient, task: _Task) -> None:
         """For a while the disk of a member makes nothing durable; then the power fails, and it is renewed."""
         host = self._sim.host(task.target)
         host.in_service = False  # if it falls meanwhile, it has forgotten what it promised
@@ -219,7 +219,7 @@ class Operator:
         host.disk.lying = False
         await self.wipe(client, task)
 
-    async def _renew(self, client: Client, name: str) -> None:
+    async def _renew(self, client: RpcClient, name: str) -> None:
         """Put another member with an empty disk in the place of one, and wait until it has caught up."""
         self._sim.crash(name)
         self._sim.host(name).disk.wipe()
@@ -232,7 +232,7 @@ class Operator:
         while name not in self._cluster.states or self._cluster.states[name].persisted_index < goal:
             await self._sim.sleep(_RETRY_SECONDS)
 
-    async def authenticate(self, client: Client, task: _Task) -> None:
+    async def authenticate(self, client: RpcClient, task: _Task) -> None:
         """Make users and turn authentication on; at the end turn it off."""
         await _make_users(client)
         doubt = await _insist(client, "Auth/AuthEnable", rpc.AuthEnableRequest(), lambda: task.ending)
@@ -249,7 +249,7 @@ class Operator:
         self._fresh += 1
         return f"n{self._fresh}"
 
-    async def _add(self, client: Client, name: str, *, learner: bool) -> bool:
+    async def _add(self, client: RpcClient, name: str, *, learner: bool) -> bool:
         """Add a member and start it; False when the cluster refused."""
         request = rpc.MemberAddRequest(peerURLs=[self._cluster.peer_url(name)], isLearner=learner)
 
@@ -261,7 +261,7 @@ class Operator:
         self._cluster.join(name, tuple(await self._hosts_of(client)))
         return True
 
-    async def _remove(self, client: Client, name: str, *, give_up: bool) -> bool:
+    async def _remove(self, client: RpcClient, name: str, *, give_up: bool) -> bool:
         try:
             member = (await self._ids(client)).get(name)
         except TercetError:
@@ -283,7 +283,7 @@ class Operator:
         request = rpc.MemberRemoveRequest(ID=gone)
         return await _change(client, "Cluster/MemberRemove", request, absent, give_up=give_up)
 
-    async def _move(self, client: Client, name: str) -> None:
+    async def _move(self, client: RpcClient, name: str) -> None:
         """Tell the cluster that a member will be at its other peer URL; not while somebody has yet to begin,
         who would take the new one for another member's."""
         if not self._cluster.nodes.keys() >= set(self._cluster.names):
@@ -301,7 +301,7 @@ class Operator:
         if await _change(client, "Cluster/MemberUpdate", request, told, give_up=True):
             self._cluster.move(name)
 
-    async def _promote(self, client: Client, name: str) -> None:
+    async def _promote(self, client: RpcClient, name: str) -> None:
         try:
             members = await logged_in(client, client.members)
         except TercetError:
@@ -310,12 +310,12 @@ class Operator:
             if member.is_learner and self._cluster.host_at(member.peer_urls[0]) == name:
                 await _try(client, "Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=member.id))
 
-    async def _ids(self, client: Client) -> dict[str, int]:
+    async def _ids(self, client: RpcClient) -> dict[str, int]:
         """Member ids by host."""
         members = await logged_in(client, client.members)
         return {self._cluster.host_at(member.peer_urls[0]): member.id for member in members}
 
-    async def _hosts_of(self, client: Client) -> list[str]:
+    async def _hosts_of(self, client: RpcClient) -> list[str]:
         while True:
             try:
                 return list(await self._ids(client))
@@ -337,13 +337,13 @@ OPERATIONS: Final[Mapping[str, _Job]] = MappingProxyType({
 })  # fmt: skip
 
 
-async def ask(client: Client, method: str, request: Any) -> Any:
+async def ask(client: RpcClient, method: str, request: Any) -> Any:
     """Make any unary call, e.g. ``Auth/UserAdd``; logs in when authentication turns out to be on."""
     path = f"/etcdserverpb.{method}"
     return await logged_in(client, lambda: client.call(path, request, METHODS[path].response.FromString))
 
 
-async def logged_in(client: Client, call: Callable[[], Awaitable[Any]]) -> Any:
+async def logged_in(client: RpcClient, call: Callable[[], Awaitable[Any]]) -> Any:
     """Make a call; once more with a token when it failed for want of one."""
     try:
         return await call()
@@ -354,7 +354,7 @@ async def logged_in(client: Client, call: Callable[[], Awaitable[Any]]) -> Any:
     return await call()
 
 
-async def _try(client: Client, method: str, request: Any) -> str:
+async def _try(client: RpcClient, method: str, request: Any) -> str:
     """Make a call; what was wrong, "" for nothing."""
     try:
         await ask(client, method, request)
@@ -363,7 +363,7 @@ async def _try(client: Client, method: str, request: Any) -> str:
     return ""
 
 
-async def _insist(client: Client, method: str, request: Any, enough: Callable[[], bool]) -> bool:
+async def _insist(client: RpcClient, method: str, request: Any, enough: Callable[[], bool]) -> bool:
     """Ask until it is done, or enough; whether some try had no good answer."""
     doubt = False
     while await _try(client, method, request):
@@ -376,7 +376,7 @@ async def _insist(client: Client, method: str, request: Any, enough: Callable[[]
 
 
 async def _change(
-    client: Client, method: str, request: Any, done: Callable[[], Awaitable[bool]], *, give_up: bool
+    client: RpcClient, method: str, request: Any, done: Callable[[], Awaitable[bool]], *, give_up: bool
 ) -> bool:
     """Change who is a member and be sure of it; False when it was refused and has never been in doubt."""
     refusals, doubt = 0, False
@@ -397,7 +397,7 @@ async def _change(
         await client.world.clock.sleep(_RETRY_SECONDS)
 
 
-async def _make_users(client: Client) -> None:
+async def _make_users(client: RpcClient) -> None:
     """Root, and a user who may read and write ``k/``; whatever exists already stays."""
     for name, password in (LOGIN, USER):
         await _try(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=password))

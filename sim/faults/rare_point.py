@@ -11,7 +11,7 @@ from typing import Final
 
 from ..engine.engine import SECOND
 from .catalog import Fault
-from .context import Mend, Stage, others
+from .context import FaultContext, Mend, others
 
 __all__ = ["trouble"]
 
@@ -20,7 +20,7 @@ _TIMES: Final = 1000  # as long as otherwise does a sync take then: up to 1.5 s
 _MS: Final = 1_000_000
 
 
-def trouble(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
+def trouble(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     """``fault.amount``: ms between such a point and the end of the connections."""
     mends: list[Mend] = []
     for name in stage.nodes:
@@ -37,7 +37,7 @@ def trouble(stage: Stage, fault: Fault, targets: tuple[str, ...]) -> Mend:
 class _Trouble:
     """What befalls one member."""
 
-    def __init__(self, stage: Stage, name: str, delay: int) -> None:
+    def __init__(self, stage: FaultContext, name: str, delay: int) -> None:
         self._stage, self._name, self._delay = stage, name, delay
         self._seen: set[str] = set()
         self._faster: Mend | None = None

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import TracebackType
 
-__all__ = ["Breakage"]
+__all__ = ["FaultHandle"]
 
 
-class Breakage:
+class FaultHandle:
     """``heal`` it, or break it for a ``with`` block only."""
 
     def __init__(self, mend: Callable[[], object]) -> None:
@@ -21,7 +21,7 @@ class Breakage:
             self.healed = True
             self._mend()
 
-    def __enter__(self) -> Breakage:
+    def __enter__(self) -> FaultHandle:
         return self
 
     def __exit__(

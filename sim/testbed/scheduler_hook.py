@@ -17,7 +17,7 @@ import trio
 from ..engine.seeds import Shuffle, strike
 from ..world.host import CURRENT_PROCESS, Host, ProcessDied
 
-__all__ = ["HostGate", "Priorities"]
+__all__ = ["HostScheduler", "Priorities"]
 
 _CHANGE_RATE = 0.01  # per batch of tasks
 
@@ -49,8 +49,8 @@ class Priorities:
             self._of[batch[-1]] = self._lowest
 
 
-class HostGate:
-    """The gate (``seeds.Gate``) of one world.
+class HostScheduler:
+    """The gate (``seeds.SchedulerHook``) of one world.
 
     Args:
         priorities: put tasks in order; None: Trio's shuffle does, by the seed.

@@ -26,21 +26,21 @@ from ..engine.engine import seconds_to_ns
 from ..engine.seeds import stream
 from ..faults.catalog import Fault, Schedule
 from ..faults.injectors import BREAKERS
-from ..faults.nemesis import Chaos
+from ..faults.nemesis import Nemesis
 from ..faults.operator import Operator
 from ..trace_recorder import Recording
 from ..world.host import CURRENT_PROCESS, Host
 from ..world.world import SimWorld
-from .fault_handle import Breakage
+from .fault_handle import FaultHandle
 from .host import Program, SimulatedHost
 from .log_capture import told_logs
-from .scheduler_hook import HostGate, Priorities
+from .scheduler_hook import HostScheduler, Priorities
 from .stdlib_patches import host_dates, stand_ins
 from .task_stacks import place_of, waiting
 
 __tracebackhide__ = True  # pytest shows the test's own code
 
-__all__ = ["Happening", "NotDeterministic", "SimulatedWorld", "TooLong"]
+__all__ = ["NotDeterministic", "SimTimeout", "SimulatedWorld", "TimelineEvent"]
 
 T = TypeVar("T")
 
@@ -49,7 +49,7 @@ _POLL_SECONDS = 0.05
 _TEST = "test"
 
 
-class TooLong(AssertionError):
+class SimTimeout(AssertionError):
     """The test had not ended when its virtual time was over."""
 
 
@@ -57,7 +57,7 @@ class NotDeterministic(AssertionError):
     """A state machine of one's own looks at more than its arguments and fields."""
 
 
-class Happening(NamedTuple):
+class TimelineEvent(NamedTuple):
     """One line of what happened: virtual seconds since the test began, where, and what."""
 
     at: float
@@ -100,7 +100,7 @@ class SimulatedWorld:
         machines: Sequence[type[StateMachine]] = (),
         trace: Callable[[bytes], None] | None = None,
     ) -> None:
-        gate = HostGate(Priorities(stream(seed, "priorities")) if pct else None)
+        gate = HostScheduler(Priorities(stream(seed, "priorities")) if pct else None)
         gate.on_stop = self._stopped
         self._sim = SimWorld(seed, stand_ins=stand_ins(seed), gate=gate)
         self._sim.engine.describe = waiting
@@ -110,7 +110,7 @@ class SimulatedWorld:
         self._cluster = self._make_cluster(members) if members else None
         names = () if self._cluster is None else self._cluster.names
         operator = None if self._cluster is None else Operator(self._sim, self._cluster)
-        self._chaos = Chaos(self._sim, names, self._leader, operator)
+        self._chaos = Nemesis(self._sim, names, self._leader, operator)
         self._chaos.on_change = self._changed
         self._schedule = schedule
         self._clients = clients
@@ -123,7 +123,7 @@ class SimulatedWorld:
         #: Chance for the test and its programs: the same draws for the same seed.
         self.random: random.Random = stream(seed, "test")
         #: What happened so far, in order.
-        self.happenings: list[Happening] = []
+        self.happenings: list[TimelineEvent] = []
 
     def _make_cluster(self, members: int) -> Cluster:
         options = {"bcrypt_cost": 4, "machines": self._machines}
@@ -176,31 +176,31 @@ class SimulatedWorld:
 
     # -- faults -----------------------------------------------------------------------------------
 
-    def cut(self, one: str | SimulatedHost, *others: str | SimulatedHost) -> Breakage:
+    def cut(self, one: str | SimulatedHost, *others: str | SimulatedHost) -> FaultHandle:
         """Let nothing pass between a host and others (none named: all), both ways."""
         if not others:
             return self.inflict("isolate", one)
         pairs = [(one, other) for other in others] + [(other, one) for other in others]
         return self._breakage([number for pair in pairs for number in self._begin("one-way", pair, 0)])
 
-    def pause(self, host: str | SimulatedHost) -> Breakage:
+    def pause(self, host: str | SimulatedHost) -> FaultHandle:
         """Stop all programs of a host, as SIGSTOP does; healed, they go on as if nothing had been."""
         return self.inflict("pause", host)
 
-    def crash(self, host: str | SimulatedHost) -> Breakage:
+    def crash(self, host: str | SimulatedHost) -> FaultHandle:
         """Cut a host's power; healed, its programs begin anew."""
         return self.inflict("power-cut", host)
 
-    def skew(self, host: str | SimulatedHost, seconds: float) -> Breakage:
+    def skew(self, host: str | SimulatedHost, seconds: float) -> FaultHandle:
         """Set a host's wall clock wrong by so much."""
         return self.inflict("clock-skew", host, amount=round(seconds * 1000))
 
-    def inflict(self, kind: str, *targets: str | SimulatedHost, amount: int = 0) -> Breakage:
+    def inflict(self, kind: str, *targets: str | SimulatedHost, amount: int = 0) -> FaultHandle:
         """Break something now; the kinds are those of ``tercet sim run --faults '?'``."""
         return self._breakage(self._begin(kind, targets, amount))
 
-    def _breakage(self, numbers: list[int]) -> Breakage:
-        return Breakage(lambda: [self._chaos.end(number) for number in numbers])
+    def _breakage(self, numbers: list[int]) -> FaultHandle:
+        return FaultHandle(lambda: [self._chaos.end(number) for number in numbers])
 
     def _begin(self, kind: str, targets: tuple[str | SimulatedHost, ...], amount: int) -> list[int]:
         names = tuple(str(target) for target in targets)
@@ -271,7 +271,7 @@ class SimulatedWorld:
 
     def _too_late(self, _: object) -> None:
         places = "\n  ".join(["", *waiting()])
-        self._error = TooLong(f"the test had not ended after {self._limit:g} s of virtual time{places}")
+        self._error = SimTimeout(f"the test had not ended after {self._limit:g} s of virtual time{places}")
         self._scope.cancel()
 
     async def _boot(self) -> None:
@@ -303,7 +303,7 @@ class SimulatedWorld:
             self._scope.cancel()
 
     def _changed(self, kind: str, text: str) -> None:
-        self.happenings.append(Happening(self.now, "", f"{kind}: {text}"))
+        self.happenings.append(TimelineEvent(self.now, "", f"{kind}: {text}"))
         if self._recording is not None:
             self._recording.note(kind, text)
 
@@ -311,6 +311,6 @@ class SimulatedWorld:
         self._tell(host.name, f"is stopped in {place_of(task) or task.name}")
 
     def _tell(self, host: str, text: str) -> None:
-        self.happenings.append(Happening(self.now, host, text))
+        self.happenings.append(TimelineEvent(self.now, host, text))
         if self._recording is not None:
             self._recording.note("note", f"{host} {text}".strip())

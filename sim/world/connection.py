@@ -16,7 +16,7 @@ from zlib import crc32
 
 import trio
 
-from tercet.net.world import Hearing
+from tercet.net.world import ReceiveLoop
 
 from ..engine.engine import SECOND, Engine
 from .host import Process, Waiter
@@ -217,7 +217,7 @@ class Pipe:
         return self.writer.fire()
 
 
-class Endpoint(Hearing):
+class Endpoint(ReceiveLoop):
     """One end: the ``Connection`` port of a process."""
 
     def __init__(self, process: Process, address: str, remote: str) -> None:

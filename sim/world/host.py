@@ -24,7 +24,16 @@ from tercet.net.node.wakeup import NOTHING
 
 from ..engine.engine import Engine
 
-__all__ = ["CURRENT_PROCESS", "Held", "Host", "LogLine", "Process", "ProcessDied", "Socket", "Waiter"]
+__all__ = [
+    "CURRENT_PROCESS",
+    "DeferredWakeup",
+    "Host",
+    "LogLine",
+    "Process",
+    "ProcessDied",
+    "Socket",
+    "Waiter",
+]
 
 
 #: The process that the running task belongs to: for third-party code, which carries no ``World`` about.
@@ -40,7 +49,7 @@ class ProcessDied(BaseException):
     """Raised in a program whose process is already dead; never to be caught by it."""
 
 
-class Held(Protocol):
+class DeferredWakeup(Protocol):
     """A wake-up that a paused host keeps for later."""
 
     def fire(self) -> bool:
@@ -77,7 +86,7 @@ class Host:
         self.network_operations = 0
         self.points: dict[str, int] = {}
         self.lines: deque[LogLine] = deque(maxlen=_KEPT_LINES)  # the newest of all its programs
-        self._held: dict[Held, None] = {}
+        self._held: dict[DeferredWakeup, None] = {}
         #: Called when an armed crash point is reached; kills the present process.
         self.on_crash_point: Callable[[Host, str], None] | None = None
         self._armed: dict[str, int] = {}
@@ -88,7 +97,7 @@ class Host:
         """The program, or what a fault did to it, came by a named point."""
         self.points[point] = self.points.get(point, 0) + 1
 
-    def hold(self, waiter: Held) -> None:
+    def hold(self, waiter: DeferredWakeup) -> None:
         """Fire ``waiter`` when the host is not blocked any more; once, however often it was held."""
         self._held[waiter] = None
 

@@ -7,10 +7,10 @@ from .clock import HostClock
 from .disk import SimDisk
 from .host import Host
 
-__all__ = ["Computer"]
+__all__ = ["SimMachine"]
 
 
-class Computer(Host):
+class SimMachine(Host):
     """What ``SimWorld`` starts programs on; ``index`` numbers the hosts of a world from 0."""
 
     def __init__(self, engine: Engine, name: str, index: int) -> None:

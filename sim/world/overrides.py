@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-__all__ = ["Layers"]
+__all__ = ["Overrides"]
 
 
-class Layers:
+class Overrides:
     """The layers that are on, by object and field."""
 
     def __init__(self) -> None:

@@ -19,11 +19,11 @@ from tercet.net.world import CURRENT_WORLD, World
 from ..checkers.runaway_calls import abort_runaway_calls
 from ..engine.engine import Engine
 from ..engine.escape_guard import StandIns
-from ..engine.seeds import Gate
+from ..engine.seeds import SchedulerHook
 from .clock import SimClock
 from .disk_port import DiskPort
 from .host import CURRENT_PROCESS, Host, Process
-from .machine import Computer
+from .machine import SimMachine
 from .network import NetworkPort, SimNetwork
 from .probe import SimProbe
 from .rng import SimRng
@@ -56,7 +56,7 @@ class SimWorld:
         *,
         full_log: bool = False,
         stand_ins: StandIns | None = None,
-        gate: Gate | None = None,
+        gate: SchedulerHook | None = None,
     ) -> None:
         self.seed = seed
         self.engine = Engine(seed, full_log=full_log, stand_ins=stand_ins, gate=gate)
@@ -72,7 +72,7 @@ class SimWorld:
         self.on_crash_point: Callable[[str, str], None] | None = None
         #: Clients repeat what has an unknown outcome.
         self.clients_insist = False
-        self.hosts: dict[str, Computer] = {}
+        self.hosts: dict[str, SimMachine] = {}
         #: Of every program that starts from now on.
         self.environment: dict[str, str] = {}
         self._worlds: dict[str, World] = {}
@@ -82,11 +82,11 @@ class SimWorld:
 
     # -- hosts ------------------------------------------------------------------------------------
 
-    def host(self, name: str) -> Computer:
+    def host(self, name: str) -> SimMachine:
         """The host of that name; made when it is new."""
         found = self.hosts.get(name)
         if found is None:
-            found = Computer(self.engine, name, len(self.hosts))
+            found = SimMachine(self.engine, name, len(self.hosts))
             found.on_crash_point = self._crash_point
             self.hosts[name] = self.network.hosts[name] = found
         return found
@@ -107,7 +107,7 @@ class SimWorld:
         CURRENT_WORLD.set(world)
         return world
 
-    def _new_process(self, host: Computer) -> Process:
+    def _new_process(self, host: SimMachine) -> Process:
         host.incarnations += 1
         process = Process(host, host.incarnations)
         step = self.step_recorder(host.name) if self.step_recorder is not None else None
@@ -226,7 +226,9 @@ class SimWorld:
     def resume(self, name: str) -> None:
         self.host(name).resume()
 
-    def _end(self, host: Computer, power: bool, mode: str | None = None, died_at: int | None = None) -> bool:
+    def _end(
+        self, host: SimMachine, power: bool, mode: str | None = None, died_at: int | None = None
+    ) -> bool:
         process = host.process
         alive = process is not None and process.alive
         if not alive and (not power or not host.up):

@@ -20,44 +20,43 @@ if TYPE_CHECKING:
     from tercet.core.statemachine.declare import StateMachine, command, query
     from tercet.jepsen_like.testing.local_cluster import LocalCluster
     from tercet.jepsen_like.testing.simulate import simulate
-    from tercet.net.client.client import Database
+    from tercet.net.client.client import Client
     from tercet.net.client.conflict import Conflict
     from tercet.net.client.connect import connect
     from tercet.net.client.embedded import MemberStopped, member
     from tercet.net.client.lease import Lease, LeaseLost
-    from tercet.net.client.observe import Views
-    from tercet.net.client.recipes.election import Election, Office
-    from tercet.net.client.recipes.mutex import Held, NotAcquired
+    from tercet.net.client.observe import Observer
+    from tercet.net.client.recipes.election import Election, LeaderHandle
+    from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
     from tercet.net.client.recipes.queue import Job, Queue
     from tercet.net.client.recipes.registry import Registry
     from tercet.net.client.rpc.errors import ClusterRestored, Compacted, Unreachable
     from tercet.net.client.transaction import Transaction
-    from tercet.net.client.txn_builder import Key, Outcome
+    from tercet.net.client.txn_builder import Key, TxnResult
     from tercet.net.client.values import Event, KeyValue, Listing
-    from tercet.net.client.watch import Changes
+    from tercet.net.client.watch import WatchStream
     from tercet.sim.testbed.host import SimulatedHost
     from tercet.sim.testbed.world import SimulatedWorld
 
 __all__ = [
-    "Changes",
+    "Client",
     "ClusterRestored",
     "Compacted",
     "Conflict",
-    "Database",
     "Election",
     "Event",
-    "Held",
     "Job",
     "Key",
     "KeyValue",
+    "LeaderHandle",
     "Lease",
     "LeaseLost",
     "Listing",
     "LocalCluster",
+    "LockHandle",
     "MemberStopped",
     "NotAcquired",
-    "Office",
-    "Outcome",
+    "Observer",
     "OutcomeUnknown",
     "Queue",
     "Registry",
@@ -67,8 +66,9 @@ __all__ = [
     "StateMachine",
     "TercetError",
     "Transaction",
+    "TxnResult",
     "Unreachable",
-    "Views",
+    "WatchStream",
     "__version__",
     "command",
     "connect",
@@ -87,18 +87,18 @@ _PLACES = {
     "net.client.rpc.errors": ("ClusterRestored", "Compacted", "Unreachable"),
     "net.client.connect": ("connect",),
     "net.client.conflict": ("Conflict",),
-    "net.client.client": ("Database",),
-    "net.client.recipes.election": ("Election", "Office"),
-    "net.client.txn_builder": ("Key", "Outcome"),
+    "net.client.client": ("Client",),
+    "net.client.recipes.election": ("Election", "LeaderHandle"),
+    "net.client.txn_builder": ("Key", "TxnResult"),
     "net.client.lease": ("Lease", "LeaseLost"),
-    "net.client.recipes.mutex": ("Held", "NotAcquired"),
+    "net.client.recipes.mutex": ("LockHandle", "NotAcquired"),
     "net.client.embedded": ("MemberStopped", "member"),
     "net.client.recipes.queue": ("Job", "Queue"),
     "net.client.recipes.registry": ("Registry",),
     "net.client.transaction": ("Transaction",),
     "net.client.values": ("Event", "KeyValue", "Listing"),
-    "net.client.observe": ("Views",),
-    "net.client.watch": ("Changes",),
+    "net.client.observe": ("Observer",),
+    "net.client.watch": ("WatchStream",),
     "sim.testbed.host": ("SimulatedHost",),
     "sim.testbed.world": ("SimulatedWorld",),
 }

@@ -11,7 +11,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.rpc import open_client
 from tercet.net.config import MemberConfig
-from tercet.net.member import Running, run_member
+from tercet.net.member import RunningMember, run_member
 from tercet.net.tls.settings import ClientTls, TlsSettings
 from tercet.net.world import World
 
@@ -44,7 +44,7 @@ def test_a_member_and_a_client_over_tls(machine: Machine, tmp_path: Path) -> Non
             initial_advertise_peer_urls=(peer,), client_tls=settings, peer_tls=settings,
         )  # fmt: skip
         async with trio.open_nursery() as nursery:
-            running: Running = await nursery.start(partial(run_member, world, config))
+            running: RunningMember = await nursery.start(partial(run_member, world, config))
             address = running.client_addresses[0].replace("10.0.0.1", "127.0.0.1")
             shown = ClientTls(ca_file=path("ca"), cert_file=path("alice"), key_file=path("alice-key"))
             for endpoint in (f"https://{address}", address):

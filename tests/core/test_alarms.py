@@ -7,7 +7,7 @@ from google.protobuf.message import Message
 
 from tercet.core import rpc_errors
 from tercet.core.auth.commands import AUTH_COMMANDS, encode_authenticate
-from tercet.core.machine import Alarm, Command, Machine, Outcome, encode_command
+from tercet.core.machine import Alarm, ApplyResult, Command, Machine, encode_command
 from tercet.core.members import MemberCommand
 from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.types import Entry
@@ -22,7 +22,7 @@ RANGE = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"a"))
 DELETE = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=b"k"))
 
 
-def apply(machine: Machine, kind: int, request: Message) -> Outcome:
+def apply(machine: Machine, kind: int, request: Message) -> ApplyResult:
     data = encode_command(kind, 11, 22, request.SerializeToString())  # type: ignore[arg-type]
     return machine.apply(Entry(1, machine.applied_index + 1, data))
 

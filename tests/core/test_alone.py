@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tercet.core import raft
-from tercet.core.force_new_cluster import CannotStandAlone, stand_alone
+from tercet.core.force_new_cluster import ForceNewClusterError, stand_alone
 from tercet.core.members import bootstrap_entries, first_voters
 from tercet.core.raft.types import ChangeKind, Entry, EntryKind, HardState, SnapshotMeta, decode_conf_change
 
@@ -59,7 +59,7 @@ def test_a_log_without_any_member_gets_its_owner() -> None:
     (2, SnapshotMeta(9, 2, voters=(1, 2), outgoing=(2, 3)), "several at once"),
 ])  # fmt: skip
 def test_who_cannot_stand_alone_is_told_why(own_id: int, meta: SnapshotMeta | None, reason: str) -> None:
-    with pytest.raises(CannotStandAlone, match=reason):
+    with pytest.raises(ForceNewClusterError, match=reason):
         stand_alone(own_id, HardState(3, 0, 9), () if meta else LOG, meta)
 
 

@@ -9,7 +9,7 @@ from tercet.core.apply_version import INITIAL, INTRODUCED_IN, SUPPORTED, encode_
 from tercet.core.auth.commands import wrap
 from tercet.core.auth.values import Identity
 from tercet.core.errors import CannotApply
-from tercet.core.machine import KNOWN_COMMANDS, Command, Machine, Outcome, encode_command
+from tercet.core.machine import KNOWN_COMMANDS, ApplyResult, Command, Machine, encode_command
 from tercet.core.members import MemberView
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import Status
@@ -34,7 +34,7 @@ def cluster() -> Machine:
     return machine
 
 
-def apply(machine: Machine, kind: int, payload: bytes) -> Outcome:
+def apply(machine: Machine, kind: int, payload: bytes) -> ApplyResult:
     data = encode_command(kind, 1, 1, payload)  # type: ignore[arg-type]
     return machine.apply(Entry(1, machine.applied_index + 1, data))
 

@@ -9,22 +9,22 @@ from hypothesis import strategies as st
 
 from tercet.core import rpc_errors
 from tercet.core.errors import Corruption
-from tercet.core.machine import KNOWN_COMMANDS, Command, Machine, Outcome, encode_command
+from tercet.core.machine import KNOWN_COMMANDS, ApplyResult, Command, Machine, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 
-def apply(machine: Machine, kind: int, request: Message, term: int = 1) -> Outcome:
+def apply(machine: Machine, kind: int, request: Message, term: int = 1) -> ApplyResult:
     data = encode_command(kind, 11, 22, request.SerializeToString())  # type: ignore[arg-type]
     return machine.apply(Entry(term, machine.applied_index + 1, data))
 
 
-def grant(machine: Machine, lease_id: int) -> Outcome:
+def grant(machine: Machine, lease_id: int) -> ApplyResult:
     return apply(machine, Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease_id, TTL=60))
 
 
-def put(machine: Machine, key: bytes, lease: int = 0) -> Outcome:
+def put(machine: Machine, key: bytes, lease: int = 0) -> ApplyResult:
     return apply(machine, Command.PUT, rpc.PutRequest(key=key, value=b"v", lease=lease))
 
 
@@ -35,7 +35,7 @@ def test_an_outcome_names_its_proposal() -> None:
 
 def test_a_no_op_changes_nothing_but_the_index() -> None:
     machine = Machine()
-    assert machine.apply(Entry(3, 1)) == Outcome(0, 0, 1)
+    assert machine.apply(Entry(3, 1)) == ApplyResult(0, 0, 1)
     assert (machine.applied_index, machine.applied_term) == (1, 3)
 
 

@@ -13,7 +13,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from tercet.core.auth.commands import AUTH_COMMANDS
-from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import auth_pb2
@@ -100,10 +100,10 @@ def _variants(request: Message) -> Iterator[Message]:
         yield copy
 
 
-def _furnished() -> tuple[Machine, Callable[[int, Message], Outcome]]:
+def _furnished() -> tuple[Machine, Callable[[int, Message], ApplyResult]]:
     machine = Machine()
 
-    def apply(kind: int, request: Message) -> Outcome:
+    def apply(kind: int, request: Message) -> ApplyResult:
         data = encode_command(kind, 7, 9, request.SerializeToString())  # type: ignore[arg-type]
         return machine.apply(Entry(1, machine.applied_index + 1, data))
 

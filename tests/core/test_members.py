@@ -8,7 +8,7 @@ import pytest
 
 from tercet.core import rpc_errors
 from tercet.core.errors import Corruption
-from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.members import (
     MemberCommand,
     Members,
@@ -34,12 +34,12 @@ def cluster(rows: Iterable[tuple[int, str, tuple[str, ...]]] = FIRST) -> Machine
     return machine
 
 
-def change(machine: Machine, command: MemberCommand, payload: bytes) -> Outcome:
+def change(machine: Machine, command: MemberCommand, payload: bytes) -> ApplyResult:
     data = encode_conf_change(conf_change(command, payload, encode_command(Command(command), 1, 7, b"")))
     return machine.apply(Entry(2, machine.applied_index + 1, data, EntryKind.CONF_CHANGE))
 
 
-def add(machine: Machine, member_id: int, url: str, *, learner: bool = False) -> Outcome:
+def add(machine: Machine, member_id: int, url: str, *, learner: bool = False) -> ApplyResult:
     member = rpc.Member(ID=member_id, peerURLs=[url], isLearner=learner)
     return change(machine, MemberCommand.ADD, member.SerializeToString())
 
@@ -67,17 +67,17 @@ def test_how_many_learners_there_may_be_travels_with_who_adds_one() -> None:
     assert [member.id for member in machine.members.all() if member.is_learner] == [4, 5, 6]
 
 
-def remove(machine: Machine, member_id: int) -> Outcome:
+def remove(machine: Machine, member_id: int) -> ApplyResult:
     payload = rpc.MemberRemoveRequest(ID=member_id).SerializeToString()
     return change(machine, MemberCommand.REMOVE, payload)
 
 
-def promote(machine: Machine, member_id: int) -> Outcome:
+def promote(machine: Machine, member_id: int) -> ApplyResult:
     payload = rpc.MemberPromoteRequest(ID=member_id).SerializeToString()
     return change(machine, MemberCommand.PROMOTE, payload)
 
 
-def update(machine: Machine, member_id: int, *urls: str) -> Outcome:
+def update(machine: Machine, member_id: int, *urls: str) -> ApplyResult:
     payload = rpc.MemberUpdateRequest(ID=member_id, peerURLs=urls).SerializeToString()
     data = encode_command(Command.MEMBER_UPDATE, 1, 7, payload)
     return machine.apply(Entry(2, machine.applied_index + 1, data))

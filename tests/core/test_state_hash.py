@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from tercet.core import rpc_errors
 from tercet.core.apply_version import STATE_HASH, SUPPORTED, encode_activation
 from tercet.core.auth.commands import AUTH_COMMANDS
-from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.members import bootstrap_entries
 from tercet.core.mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, finish
 from tercet.core.raft.types import Entry
@@ -252,7 +252,7 @@ def test_a_large_state_is_captured_and_hashed_in_steps(rows: int, size: int, cap
     for number in range(rows):
         machine.v2.tree.load(Node(key=f"/{number}", value="x" * size))
     result = machine.begin(entry(machine, Command.CAPTURE_STATE))
-    assert (0 if isinstance(result, Outcome) else count_steps(result)) >= capture_steps
+    assert (0 if isinstance(result, ApplyResult) else count_steps(result)) >= capture_steps
     assert count_steps(hash_capture(machine.captures.pending[machine.applied_index])) >= 30
 
 

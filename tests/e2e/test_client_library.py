@@ -16,7 +16,7 @@ import tercet
 from .etcd_servers import SERVERS, cluster_of
 from .processes import PATIENCE, PATIENT_FLAGS, Cluster, environment
 
-Recipe = Callable[[tercet.Database, str], AbstractAsyncContextManager[tercet.Held]]
+Recipe = Callable[[tercet.Client, str], AbstractAsyncContextManager[tercet.LockHandle]]
 
 #: In seconds; long enough that a busy host loses no lease.
 TTL = 60
@@ -37,7 +37,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         yield running
 
 
-def connect(cluster: Cluster) -> tercet.Database:
+def connect(cluster: Cluster) -> tercet.Client:
     return tercet.connect(cluster.endpoints, timeout=PATIENCE)
 
 

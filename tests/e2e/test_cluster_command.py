@@ -18,7 +18,7 @@ import pytest
 import trio
 
 from tercet.net.cli.cluster import launcher as launching
-from tercet.net.cli.cluster.layout import Plan, lay_out
+from tercet.net.cli.cluster.layout import ClusterLayout, lay_out
 
 from .processes import PATIENCE, PATIENT, environment, free_ports, keep_port, wait_until
 
@@ -203,7 +203,7 @@ def test_a_leader_that_is_long_in_coming_is_greeted_all_the_same(
 ) -> None:
     monkeypatch.setattr(launching, "READY_SECONDS", 0.0)
     said: list[str] = []
-    plans: list[Plan] = lay_out(tmp_path, size=1, first_client_port=port)
+    plans: list[ClusterLayout] = lay_out(tmp_path, size=1, first_client_port=port)
 
     def say(text: str) -> None:
         said.append(text)

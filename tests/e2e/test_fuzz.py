@@ -16,16 +16,16 @@ import trio
 
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
-from tercet.core.wire.peer import MAGIC, Pong, Welcome, encode
+from tercet.core.wire.peer import MAGIC, HelloAck, Pong, encode
 from tercet.core.wire.services import METHODS
-from tercet.jepsen_like.fuzz.canaries import FLAGS, Vault
+from tercet.jepsen_like.fuzz.canaries import FLAGS, Canaries
 from tercet.jepsen_like.fuzz.messages import PREFIX, ask, change
 from tercet.jepsen_like.fuzz.peer import PeerTarget
 from tercet.jepsen_like.fuzz.run import Endpoint, Tally, legible
 from tercet.jepsen_like.fuzz.run import fuzz as fuzz_members
-from tercet.jepsen_like.fuzz.seed_corpus import PLAIN, Guise, every, every_json
+from tercet.jepsen_like.fuzz.seed_corpus import PLAIN, FuzzIdentity, every, every_json
 from tercet.jepsen_like.fuzz.streams import stream_of
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.server.gateway.gateway import ROUTES
 
 from .processes import HOST, Cluster, Member, environment
@@ -112,9 +112,9 @@ def test_no_request_of_the_fuzzer_is_for_anybody_elses_keys() -> None:
     ("client", PREFACE, settings_frame(((1, 2),))[:-1], False),
     ("client", b"PRI * HTTP/9", settings_frame(()), False),
     ("client", PREFACE, frame_message(b"x" * 300), False),
-    ("peer", MAGIC, encode(Welcome(1)) + encode(Pong()), True),
-    ("peer", MAGIC, encode(Welcome(1))[:-1], False),
-    ("peer", b"", encode(Welcome(1)), False),
+    ("peer", MAGIC, encode(HelloAck(1)) + encode(Pong()), True),
+    ("peer", MAGIC, encode(HelloAck(1))[:-1], False),
+    ("peer", b"", encode(HelloAck(1)), False),
 ])  # fmt: skip
 def test_an_answer_is_legible_when_its_sender_can_read_it(
     port: str, sent: bytes, received: bytes, wanted: bool
@@ -138,12 +138,12 @@ def test_the_fuzzer_sees_leaks_and_changes_when_its_users_are_roots(tmp_path: Pa
     One after the other: some time a stream turns authentication off, and who comes later tells less.
     """
 
-    class Open(Vault):
-        async def fill(self, open_client: Callable[..., Client]) -> None:
+    class Open(Canaries):
+        async def fill(self, open_client: Callable[..., RpcClient]) -> None:
             await super().fill(open_client)
             async with open_client(login=self.login) as client:
                 await client.log_in()
-                self.guise = Guise(aim=self.aim, tokens=(client.metadata[0][1],))
+                self.guise = FuzzIdentity(aim=self.aim, tokens=(client.metadata[0][1],))
 
     tally = Tally()
     with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
@@ -162,7 +162,7 @@ def test_the_fuzzer_sees_leaks_and_changes_when_its_users_are_roots(tmp_path: Pa
 @pytest.mark.parametrize("shift", range(3))
 def test_a_secret_is_seen_in_plain_bytes_and_in_base64(shift: int) -> None:
     mark = "0123456789abcdef01234567"
-    vault = Vault(mark)
+    vault = Canaries(mark)
     padded = b"x" * shift + mark.encode() + b"y"
     assert vault.leaks(padded)
     assert vault.leaks(b'{"value":"' + base64.b64encode(padded) + b'"}')
@@ -170,7 +170,7 @@ def test_a_secret_is_seen_in_plain_bytes_and_in_base64(shift: int) -> None:
 
 
 def test_every_method_and_every_gateway_path_is_asked_for() -> None:
-    vault, rng = Vault("0" * 24), random.Random(1)
+    vault, rng = Canaries("0" * 24), random.Random(1)
     assert {every(rng, vault.aim)[0] for _ in range(2000)} == set(METHODS)
     assert {every_json(rng, vault.aim)[0] for _ in range(2000)} == set(ROUTES)
     left_out = set(METHODS) - {every(rng, PLAIN.aim)[0] for _ in range(2000)}

@@ -13,7 +13,7 @@ import trio
 from tercet.core.rpc_errors import RpcError
 from tercet.jepsen_like.real import Report, catch_up, grow, move_leaders, replace
 from tercet.jepsen_like.real.commands import told
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 
@@ -137,7 +137,7 @@ def test_etcdctl_is_told_that_a_leader_without_a_majority_takes_no_more(tmp_path
         answers: list[str] = []
         told = ""
 
-        async def put(client: Client, number: int) -> None:
+        async def put(client: RpcClient, number: int) -> None:
             try:
                 await client.put(b"%d" % number, bytes(LARGE))
                 answers.append("")

@@ -20,7 +20,7 @@ from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.snapshot import Import
 from tercet.core.mvcc.record import value_of
 from tercet.net.real.world import real_world
-from tercet.net.startup.restore import RestoreOptions, RestoreRefused, restore
+from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
 
 from .processes import PATIENCE, Cluster, Member, environment, wait_until
 
@@ -192,7 +192,7 @@ def test_revisions_that_clients_have_seen_are_skipped_over(tmp_path: Path, targe
         cluster.etcdctl("put", "key/1", "w")
         cluster.etcdctl("snapshot", "save", str(snapshot))
     cluster = one(tmp_path / "target", target)
-    with pytest.raises(RestoreRefused, match="--mark-compacted required"):
+    with pytest.raises(RestoreError, match="--mark-compacted required"):
         restore_here(snapshot, cluster, bump_revision=5)
     restore_here(snapshot, cluster, bump_revision=1000, mark_compacted=True)
     with cluster:
@@ -259,18 +259,18 @@ def test_what_cannot_be_restored_is_refused_with_etcds_words(tmp_path: Path) -> 
         "missing": f"open {tmp_path}/missing: no such file or directory",
     }  # fmt: skip
     for name, words in refusals.items():
-        with pytest.raises(RestoreRefused) as caught:
+        with pytest.raises(RestoreError) as caught:
             restore_here(tmp_path / name, target)
         assert str(caught.value).startswith(words)
         assert not target.members[0].data_dir.exists()
-    with pytest.raises(RestoreRefused, match='couldn\'t find local name "nX" in the initial cluster'):
+    with pytest.raises(RestoreError, match='couldn\'t find local name "nX" in the initial cluster'):
         restore_here(tmp_path / "good.db", target, name="nX")
-    with pytest.raises(RestoreRefused, match="missing from --initial-cluster=n1="):
+    with pytest.raises(RestoreError, match="missing from --initial-cluster=n1="):
         restore_here(tmp_path / "good.db", target, initial_advertise_peer_urls=("http://127.0.0.1:1",))
     with pytest.raises(DamagedDatabase, match="invalid database"):
         restore_here(tmp_path / "garbage", target, skip_hash_check=True)
     assert restore_here(tmp_path / "bare", target, skip_hash_check=True) == str(target.members[0].data_dir)
-    with pytest.raises(RestoreRefused, match=r"exists$"):
+    with pytest.raises(RestoreError, match=r"exists$"):
         restore_here(tmp_path / "good.db", target)
 
 

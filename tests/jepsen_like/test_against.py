@@ -18,18 +18,18 @@ from click.testing import CliRunner
 import tercet
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.jepsen_like.campaign.commands import campaign
-from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.store import load_outcomes, load_run
 from tercet.jepsen_like.real import runner
 from tercet.jepsen_like.real.flags import draw_flags, flags_of_fields
 from tercet.jepsen_like.real.processes import NeverStarted
-from tercet.jepsen_like.real.runner import Kept, require_possible, run_against
+from tercet.jepsen_like.real.runner import RealRun, require_possible, run_against
 from tercet.jepsen_like.real.shrink import shrink_for_real
 from tercet.jepsen_like.real.world import Members
 from tercet.jepsen_like.testing.local_cluster import LocalCluster
 from tercet.jepsen_like.workloads.features.registry import GUESTS
 from tercet.net.cli.server.command_line import parse
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.reports.run.report import write_report
 from tercet.sim.faults.catalog import LEADER, Fault
 from tercet.sim.faults.operator import CONFIGURATIONS
@@ -117,12 +117,12 @@ def test_members_without_a_flag_get_no_guests_that_need_it(
     program = tmp_path / "speechless"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    calm, record = carry_out(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
     invited: set[str] = set()
 
-    def see(plan: Plan, tell: Any) -> Kept:
+    def see(plan: Plan, tell: Any) -> RealRun:
         invited.update(plan.guests or ())
-        return Kept(calm, record, {})
+        return RealRun(calm, record, {})
 
     monkeypatch.setattr(runner, "carry_out_for_real", see)
     assert list(run_against([Plan(seed=seed, against=str(program)) for seed in range(200)], tmp_path))
@@ -185,13 +185,13 @@ def test_what_cannot_be_done_is_refused_before_anything_runs(options: list[str],
 @pytest.mark.needs("etcd")
 def test_a_cluster_of_others_is_left_as_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deleted: set[bytes] = set()
-    delete = Client.delete
+    delete = RpcClient.delete
 
-    async def spy(self: Client, key: bytes, **options: Any) -> Any:
+    async def spy(self: RpcClient, key: bytes, **options: Any) -> Any:
         deleted.add(key)
         return await delete(self, key, **options)
 
-    monkeypatch.setattr(Client, "delete", spy)
+    monkeypatch.setattr(RpcClient, "delete", spy)
     with LocalCluster(1, program=["etcd"]) as cluster:
         trio.run(_own, cluster.endpoints, "written")
         options = ["--endpoints", cluster.endpoints.removeprefix("http://"), "--folder", str(tmp_path)]
@@ -214,7 +214,7 @@ def test_a_server_with_a_part_of_the_api_is_asked_for_no_more(
     async def refuse(*_: object, **__: object) -> None:
         raise RpcRejected(Status.UNIMPLEMENTED, "delete is not implemented")
 
-    monkeypatch.setattr(Client, "delete", refuse)
+    monkeypatch.setattr(RpcClient, "delete", refuse)
     with LocalCluster(1, program=["etcd"]) as cluster:
         options = ["--endpoints", cluster.endpoints, "--seeds", "7..7", "--seconds", "1"]
         lacking = CliRunner().invoke(campaign, ["run", *options, "--folder", str(tmp_path / "one")])
@@ -239,10 +239,10 @@ async def _own(endpoints: str, value: str) -> dict[str, str]:
 def test_what_a_campaign_has_found_is_told_though_a_later_run_does_not_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calm, record = carry_out(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
-    kept = iter([Kept(msgspec.structs.replace(calm, plan=Plan(seed=1, against="true")), record, {})])
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    kept = iter([RealRun(msgspec.structs.replace(calm, plan=Plan(seed=1, against="true")), record, {})])
 
-    def carry_out_once(plan: Plan, tell: Any) -> Kept:
+    def carry_out_once(plan: Plan, tell: Any) -> RealRun:
         found = next(kept, None)
         if found is None:
             raise NeverStarted("n1 does not serve")
@@ -257,14 +257,14 @@ def test_what_a_campaign_has_found_is_told_though_a_later_run_does_not_start(
 
 
 def test_a_smaller_plan_whose_members_do_not_start_ends_no_shrinking(tmp_path: Path) -> None:
-    calm, record = carry_out(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
     plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", profile="register", clients=1)
     wrong = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
 
-    def carry_out_if_large(candidate: Plan) -> Kept:
+    def carry_out_if_large(candidate: Plan) -> RealRun:
         if len(candidate.schedule or ()) < 3:
             raise NeverStarted("n1 does not serve\nits log")
-        return Kept(msgspec.structs.replace(wrong, plan=candidate), record, {})
+        return RealRun(msgspec.structs.replace(wrong, plan=candidate), record, {})
 
     told: list[str] = []
     short = shrink_for_real(plan, wrong, tmp_path, seconds=60, tell=told.append, carry_out=carry_out_if_large)
@@ -274,15 +274,15 @@ def test_a_smaller_plan_whose_members_do_not_start_ends_no_shrinking(tmp_path: P
 
 
 def test_a_failure_that_comes_only_now_and_then_is_shrunk(tmp_path: Path) -> None:
-    calm, record = carry_out(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
     plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", profile="register", clients=1)
     wrong = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
     runs = count()
 
-    def carry_out_sometimes(candidate: Plan) -> Kept:
+    def carry_out_sometimes(candidate: Plan) -> RealRun:
         fails = any(fault.kind == "kill" for fault in candidate.schedule or ()) and next(runs) % 2
         found = msgspec.structs.replace(wrong if fails else calm, plan=candidate)
-        return Kept(found, record, {"n1": b"said"})
+        return RealRun(found, record, {"n1": b"said"})
 
     told: list[str] = []
     shrink = partial(shrink_for_real, plan, wrong, tmp_path, tell=told.append)

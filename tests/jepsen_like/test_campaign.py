@@ -11,13 +11,13 @@ from hypothesis import HealthCheck, Phase, given, settings
 from tercet.core.rpc_errors import NO_SPACE
 from tercet.core.trace import read_trace
 from tercet.jepsen_like.campaign.commands import campaign
-from tercet.jepsen_like.campaign.plan import Outcome, Plan, carry_out, written_out
+from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan, written_out
 from tercet.jepsen_like.campaign.runner import Summary, run_campaign
 from tercet.jepsen_like.campaign.store import load_outcomes, load_plan
 from tercet.jepsen_like.checkers.errors import KEY_REFUSALS
 from tercet.jepsen_like.checkers.linearizable import check_linearizable
 from tercet.jepsen_like.checkers.models import MODELS
-from tercet.jepsen_like.history.format import Answer
+from tercet.jepsen_like.history.format import Response
 from tercet.jepsen_like.history.readers import read_history
 from tercet.jepsen_like.strategies import schedules
 from tercet.jepsen_like.workloads.kv import PROFILES
@@ -29,7 +29,7 @@ PLANTED = "B27"
 
 @pytest.mark.parametrize("profile", sorted(PROFILES))
 def test_every_workload_runs_without_faults_and_is_valid(profile: str) -> None:
-    outcome, record = carry_out(
+    outcome, record = run_plan(
         Plan(seed=5, seconds=3.0, profile=profile, clients=3, pause_ms=400, schedule=())
     )
     assert outcome.verdict == "valid", outcome.reason
@@ -49,7 +49,7 @@ def test_a_run_under_two_hash_seeds_in_two_processes_is_the_same() -> None:
     outcomes = list(run_campaign(plans, jobs=1, twice=True))
     assert [outcome.verdict for outcome in outcomes] == ["valid", "valid"]
     for outcome in outcomes:
-        again, _ = carry_out(Plan(seed=outcome.seed, seconds=4.0))
+        again, _ = run_plan(Plan(seed=outcome.seed, seconds=4.0))
         assert again.digest == outcome.digest, "and here, in a third process, too"
         assert again.operations == outcome.operations
 
@@ -57,8 +57,8 @@ def test_a_run_under_two_hash_seeds_in_two_processes_is_the_same() -> None:
 def test_a_trace_changes_nothing_and_can_be_read() -> None:
     plan = Plan(seed=11, seconds=3.0)
     parts: list[bytes] = []
-    traced, _ = carry_out(plan, parts.append)
-    plain, _ = carry_out(plan)
+    traced, _ = run_plan(plan, parts.append)
+    plain, _ = run_plan(plan)
     assert traced.digest == plain.digest
     assert len(read_trace(b"".join(parts)).records) > 100
 
@@ -68,7 +68,7 @@ def test_a_plan_written_out_is_the_same_run() -> None:
     full = written_out(plan)
     assert full.schedule is not None and full.clients and full.profile
     assert written_out(full) == full
-    assert carry_out(plan)[0].digest == carry_out(full)[0].digest
+    assert run_plan(plan)[0].digest == run_plan(full)[0].digest
 
 
 @given(schedule=schedules(("n1", "n2", "n3"), seconds=4, max_size=6))
@@ -77,13 +77,13 @@ def test_a_plan_written_out_is_the_same_run() -> None:
     suppress_health_check=[HealthCheck.too_slow], database=None,
 )  # fmt: skip
 def test_the_cluster_stands_what_hypothesis_thinks_of(schedule: Schedule) -> None:
-    outcome, _ = carry_out(Plan(seed=1, seconds=4.0, clients=3, profile="mix", schedule=schedule))
+    outcome, _ = run_plan(Plan(seed=1, seconds=4.0, clients=3, profile="mix", schedule=schedule))
     assert outcome.verdict == "valid", outcome.reason
 
 
 def test_a_call_that_is_repeated_when_nobody_knows_what_became_of_it_is_two_operations() -> None:
     faults = (Fault(0, "insist", 6000), Fault(500, "power-cut", 1500, (LEADER,)))
-    outcome, record = carry_out(
+    outcome, record = run_plan(
         Plan(seed=1, profile="append", seconds=6.0, clients=5, schedule=faults, guests=())
     )
     assert (outcome.verdict, outcome.reason) == ("valid", "")
@@ -119,7 +119,7 @@ def test_a_planted_bug_is_found_kept_shrunk_replayed_and_reported(tmp_path: Path
     again = CliRunner().invoke(campaign, ["replay", str(kept / "shrunk")])
     assert again.exit_code == 1
     assert "the same digest as the first time" in again.output
-    shipped, _ = carry_out(msgspec.structs.replace(short, mutation=""))
+    shipped, _ = run_plan(msgspec.structs.replace(short, mutation=""))
     assert shipped.verdict == "valid", "it is the planted bug that fails, not the shipped code"
 
     report = CliRunner().invoke(campaign, ["report", str(tmp_path)])
@@ -137,8 +137,8 @@ def test_unknown_names_are_refused_before_anything_runs() -> None:
 
 
 def test_a_summary_counts_what_it_is_told() -> None:
-    def outcome(seed: int, verdict: str, checker: str = "") -> Outcome:
-        return Outcome(
+    def outcome(seed: int, verdict: str, checker: str = "") -> RunResult:
+        return RunResult(
             seed=seed, digest="", verdict=verdict, checker=checker, virtual_seconds=1, cpu_seconds=2,
             check_seconds=0, faults_fired={"kill": 2}, operations=10, unknown_operations=0, problems=[],
             plan=Plan(seed=seed),
@@ -157,14 +157,14 @@ def test_a_summary_counts_what_it_is_told() -> None:
 
 def test_the_search_agrees_with_the_revisions() -> None:
     """Two checkers that share nothing: etcd's revisions, and a search that does not look at them."""
-    _, record = carry_out(Plan(seed=21, seconds=6.0, profile="register", clients=4, pause_ms=400))
+    _, record = run_plan(Plan(seed=21, seconds=6.0, profile="register", clients=4, pause_ms=400))
     registers = []
     for operation in record.history.operations:
         answer = operation.result
         if operation.f == "put":
             registers.append(msgspec.structs.replace(operation, f="write", result=None))
         else:
-            seen = answer.kvs[0].value if isinstance(answer, Answer) and answer.kvs else None
+            seen = answer.kvs[0].value if isinstance(answer, Response) and answer.kvs else None
             registers.append(msgspec.structs.replace(operation, f="read", result=seen))
     assert len(registers) > 50
     found = check_linearizable(registers, MODELS["register"])
@@ -182,5 +182,5 @@ def test_who_was_removed_and_hangs_at_its_start_is_no_silent_member(seed: int) -
         seed=seed, seconds=4.0, clients=3, profile="watch", guests=(), pause_ms=500, sizes={},
         schedule=schedule,
     )  # fmt: skip
-    outcome, _ = carry_out(plan)
+    outcome, _ = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason

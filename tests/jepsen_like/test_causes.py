@@ -8,16 +8,16 @@ import pytest
 
 from tercet.jepsen_like.campaign.dedupe import causes_of, shape_of
 from tercet.jepsen_like.campaign.known_issues import known_fault
-from tercet.jepsen_like.campaign.plan import Outcome, Plan
+from tercet.jepsen_like.campaign.plan import Plan, RunResult
 from tercet.jepsen_like.campaign.progress import cause_lines, reach_lines
 from tercet.jepsen_like.campaign.runner import Summary
 from tercet.jepsen_like.checkers.verdict import Status
 from tercet.sim.faults.catalog import Fault
 
 
-def failed(seed: int, checker: str, reason: str, faults: int, verdict: Status = "invalid") -> Outcome:
+def failed(seed: int, checker: str, reason: str, faults: int, verdict: Status = "invalid") -> RunResult:
     plan = Plan(seed=seed, schedule=tuple(Fault(at, "kill", 100, ("n1",)) for at in range(faults)))
-    return Outcome(
+    return RunResult(
         seed=seed, digest="", verdict=verdict, checker=checker, reason=reason, virtual_seconds=1,
         cpu_seconds=1, check_seconds=0, faults_fired={}, operations=9, unknown_operations=0, problems=[],
         plan=plan,

@@ -19,7 +19,7 @@ from click.testing import CliRunner
 import tercet
 from tercet.jepsen_like.campaign.commands import campaign
 from tercet.jepsen_like.campaign.dask_pool import DaskPool
-from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.runner import run_campaign
 from tercet.jepsen_like.campaign.store import load_run
 from tercet.reports.run.report import write_report
@@ -126,5 +126,5 @@ def test_who_has_other_code_is_left_out_and_failures_come_home(
     kept = load_run(folder / "seed-3")
     assert kept.trace
     assert "nobody has enough" in kept.outcome.reason
-    assert carry_out(kept.outcome.plan)[0].digest == kept.outcome.digest
+    assert run_plan(kept.outcome.plan)[0].digest == kept.outcome.digest
     assert (folder / "seed-3" / "report.html").exists()

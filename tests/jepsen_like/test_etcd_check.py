@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from tercet.jepsen_like.checkers.etcd import check_etcd
 from tercet.jepsen_like.checkers.verdict import Limits
 from tercet.jepsen_like.history.format import (  # fmt: skip
-    Answer,
     Comparison,
     Header,
     History,
     Kv,
     Operation,
     Request,
+    Response,
     Txn,
     Watch,
     WatchBatch,
@@ -41,26 +41,26 @@ class Twin:
         else:
             self.keys[key] = Kv(key, value, old.create_revision, self.revision, old.version + 1)
 
-    def do(self, operation: Operation) -> Answer:
+    def do(self, operation: Operation) -> Response:
         key = operation.key
         if operation.f == "put":
             self.put(key, str(operation.value))
-            return Answer(self.revision)
+            return Response(self.revision)
         if operation.f == "get":
             found = self.keys.get(key)
-            return Answer(self.revision, kvs=(found,) if found else (), count=int(found is not None))
+            return Response(self.revision, kvs=(found,) if found else (), count=int(found is not None))
         if operation.f == "delete":
             existed = self.keys.pop(key, None) is not None
             self.revision += existed
-            return Answer(self.revision, count=int(existed))
+            return Response(self.revision, count=int(existed))
         assert isinstance(operation.value, Txn)
         (guard,) = operation.value.compare
         found = self.keys.get(key)
         if (found.mod_revision if found else 0) == guard.operand:
             self.put(key, operation.value.then[0].value)
-            return Answer(self.revision, succeeded=True, answers=(Answer(),))
-        part = Answer(kvs=(found,) if found else (), count=int(found is not None))
-        return Answer(self.revision, succeeded=False, answers=(part,))
+            return Response(self.revision, succeeded=True, answers=(Response(),))
+        part = Response(kvs=(found,) if found else (), count=int(found is not None))
+        return Response(self.revision, succeeded=False, answers=(part,))
 
 
 def by_brute_force(history: History) -> bool:
@@ -90,7 +90,7 @@ def disturbed(history: History, draw: random.Random) -> History:
     place = draw.randrange(len(operations))
     operation = operations[place]
     answer = operation.result
-    if not isinstance(answer, Answer):
+    if not isinstance(answer, Response):
         return history
     choice = draw.randrange(5)
     if choice == 0:
@@ -155,38 +155,38 @@ def test_every_lie_is_found_and_explained(lie: str) -> None:
     assert told >= 20
 
 
-def ok(process: int, f: str, span: tuple[int, int], answer: Answer, **asked: object) -> Operation:
+def ok(process: int, f: str, span: tuple[int, int], answer: Response, **asked: object) -> Operation:
     return Operation(process, f, span[0], span[1], "ok", key="k", result=answer, **asked)  # type: ignore[arg-type]
 
 
 def test_a_stale_read_is_fine_when_it_was_asked_for() -> None:
     puts = (
-        ok(1, "put", (1, 2), Answer(2), value="a"),
-        ok(1, "put", (3, 4), Answer(3), value="b"),
+        ok(1, "put", (1, 2), Response(2), value="a"),
+        ok(1, "put", (3, 4), Response(3), value="b"),
     )
-    old = Answer(2, kvs=(Kv("k", "a", 2, 2, 1),), count=1)
+    old = Response(2, kvs=(Kv("k", "a", 2, 2, 1),), count=1)
     assert check_etcd(History((*puts, ok(2, "get", (5, 6), old)))).verdict == "invalid"
     assert check_etcd(History((*puts, ok(2, "get", (5, 6), old, serializable=True)))).verdict == "valid"
 
 
 def test_a_stale_read_must_not_see_what_never_was() -> None:
-    put = ok(1, "put", (1, 2), Answer(2), value="a")
-    read = ok(2, "get", (5, 6), Answer(2, kvs=(Kv("k", "b", 2, 2, 1),), count=1), serializable=True)
+    put = ok(1, "put", (1, 2), Response(2), value="a")
+    read = ok(2, "get", (5, 6), Response(2, kvs=(Kv("k", "b", 2, 2, 1),), count=1), serializable=True)
     assert check_etcd(History((put, read))).verdict == "invalid"
 
 
 def test_nobody_reads_from_the_future() -> None:
-    read = ok(2, "get", (1, 2), Answer(2, kvs=(Kv("k", "a", 2, 2, 1),), count=1), serializable=True)
-    put = ok(1, "put", (3, 4), Answer(2), value="a")
+    read = ok(2, "get", (1, 2), Response(2, kvs=(Kv("k", "a", 2, 2, 1),), count=1), serializable=True)
+    put = ok(1, "put", (3, 4), Response(2), value="a")
     assert check_etcd(History((read, put))).verdict == "invalid"
 
 
 def test_a_lost_delete_is_found_by_what_comes_after() -> None:
     operations = (
-        ok(1, "put", (1, 2), Answer(2), value="a"),
+        ok(1, "put", (1, 2), Response(2), value="a"),
         Operation(2, "delete", 3, key="k"),
-        ok(1, "put", (5, 6), Answer(4), value="b"),
-        ok(1, "get", (7, 8), Answer(4, kvs=(Kv("k", "b", 4, 4, 1),), count=1)),
+        ok(1, "put", (5, 6), Response(4), value="b"),
+        ok(1, "get", (7, 8), Response(4, kvs=(Kv("k", "b", 4, 4, 1),), count=1)),
     )
     assert check_etcd(History(operations)).verdict == "valid"
     without = (operations[0], *operations[2:])
@@ -203,30 +203,30 @@ def lost_puts(*later: Operation) -> History:
 
 def test_whoever_keeps_a_value_tells_which_lost_put_came_before() -> None:
     for value, lease, verdict in (("v1", 1, "valid"), ("v3", 3, "valid"), ("v4", 1, "invalid")):
-        kept = ok(4, "put", (10, 11), Answer(3), value="", keep="both")
-        seen = Answer(3, kvs=(Kv("k", value, 2, 3, 2, lease),), count=1)
+        kept = ok(4, "put", (10, 11), Response(3), value="", keep="both")
+        seen = Response(3, kvs=(Kv("k", value, 2, 3, 2, lease),), count=1)
         assert check_etcd(lost_puts(kept, ok(4, "get", (12, 13), seen))).verdict == verdict
 
 
 def test_whoever_compares_a_range_tells_which_lost_put_came_before() -> None:
     for value, verdict in (("v1", "valid"), ("v3", "valid"), ("v4", "invalid")):
         txn = Txn((Comparison("a", "value", "=", value, "z"),), (Request("put", "k", "new"),))
-        done = ok(4, "txn", (10, 11), Answer(3, succeeded=True, answers=(Answer(),)), value=txn)
+        done = ok(4, "txn", (10, 11), Response(3, succeeded=True, answers=(Response(),)), value=txn)
         assert check_etcd(lost_puts(done)).verdict == verdict
 
 
 def test_a_lease_that_ends_tells_which_lost_put_came_before() -> None:
     """Revision 3 is the end of the key, so it hung on the second lease."""
-    revoked = Operation(4, "revoke", 10, 11, "ok", lease=2, result=Answer(3))
-    gone = ok(4, "get", (12, 13), Answer(3, count=0))
+    revoked = Operation(4, "revoke", 10, 11, "ok", lease=2, result=Response(3))
+    gone = ok(4, "get", (12, 13), Response(3, count=0))
     assert check_etcd(lost_puts(revoked, gone)).verdict == "valid"
 
 
 def test_strangers_may_fill_gaps_when_the_store_is_open() -> None:
     operations = (
-        ok(1, "put", (1, 2), Answer(2), value="a"),
-        ok(1, "put", (5, 6), Answer(5), value="b"),
-        ok(1, "get", (7, 8), Answer(5, kvs=(Kv("k", "b", 2, 5, 3),), count=1)),
+        ok(1, "put", (1, 2), Response(2), value="a"),
+        ok(1, "put", (5, 6), Response(5), value="b"),
+        ok(1, "get", (7, 8), Response(5, kvs=(Kv("k", "b", 2, 5, 3),), count=1)),
     )
     assert check_etcd(History(operations)).verdict == "invalid"
     assert check_etcd(History(operations, header=Header(closed=False))).verdict == "valid"
@@ -235,7 +235,9 @@ def test_strangers_may_fill_gaps_when_the_store_is_open() -> None:
 def test_keys_that_went_with_their_leases_need_no_search() -> None:
     """Forty leases end, somebody sees half of the deletions: the others are those of the other keys."""
     count = 40
-    puts = [ok(1, "put", (2 * n, 2 * n + 1), Answer(n + 1), value="v", lease=n) for n in range(1, count + 1)]
+    puts = [
+        ok(1, "put", (2 * n, 2 * n + 1), Response(n + 1), value="v", lease=n) for n in range(1, count + 1)
+    ]
     operations = [msgspec.structs.replace(put, key=f"k{put.lease}") for put in puts]
     operations += [Operation(2, "revoke", 200 + n, lease=n) for n in range(1, count + 1) for _ in range(2)]
     seen = [(2 * count + 2 - n, f"k{n}") for n in range(1, count // 2)]  # the first to be granted go last
@@ -243,7 +245,7 @@ def test_keys_that_went_with_their_leases_need_no_search() -> None:
     batches = tuple(
         WatchBatch(1000 + event.kv.mod_revision, event.kv.mod_revision, (event,)) for event in events
     )
-    last = Answer(2 * count + 1, count=0)
+    last = Response(2 * count + 1, count=0)
     operations.append(ok(3, "get", (2000, 2001), last, range_end="l"))
     watch = Watch(1, "k", 1, range_end="l", start_revision=2, filters=("put",), batches=batches)
     history = History(tuple(operations), (watch,))
@@ -253,14 +255,14 @@ def test_keys_that_went_with_their_leases_need_no_search() -> None:
 
 def hard_to_explain() -> History:
     """Sixty writes without an answer, of which more than twenty were done."""
-    operations = [ok(1, "put", (1, 2), Answer(2), value="a")]
+    operations = [ok(1, "put", (1, 2), Response(2), value="a")]
     operations += [Operation(n, "delete", 3 + n, key="k") for n in range(30)]
     operations += [
         Operation(100 + n, "txn", 50 + n, key=f"x{n}", value=Txn((Comparison(f"x{n}", "mod", "=", 0),),
                   (Request("put", f"x{n}", "v"),))) for n in range(30)
     ]  # fmt: skip
-    operations.append(ok(1, "put", (200, 201), Answer(25), value="z"))
-    operations.append(ok(1, "get", (300, 301), Answer(25, kvs=(Kv("k", "z", 2, 25, 3),), count=1)))
+    operations.append(ok(1, "put", (200, 201), Response(25), value="z"))
+    operations.append(ok(1, "get", (300, 301), Response(25, kvs=(Kv("k", "z", 2, 25, 3),), count=1)))
     return History(tuple(operations))
 
 
@@ -286,9 +288,9 @@ def test_a_hundred_thousand_operations_need_no_search() -> None:
 @pytest.mark.parametrize(
     "operation",
     [
-        Operation(1, "dance", 1, 2, "ok", key="k", result=Answer(2)),
+        Operation(1, "dance", 1, 2, "ok", key="k", result=Response(2)),
         Operation(1, "put", 1, 2, "ok", key="k", value="a"),
-        Operation(1, "txn", 1, 2, "ok", key="k", result=Answer(2, succeeded=True)),
+        Operation(1, "txn", 1, 2, "ok", key="k", result=Response(2, succeeded=True)),
     ],
 )
 def test_what_etcd_does_not_have_is_refused(operation: Operation) -> None:

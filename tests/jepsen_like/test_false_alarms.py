@@ -4,7 +4,7 @@ from typing import Final
 
 import pytest
 
-from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.sim.faults.catalog import Fault
 
 PLANS: Final = {
@@ -22,5 +22,5 @@ PLANS: Final = {
 
 @pytest.mark.parametrize("what", PLANS)
 def test_it_is_valid(what: str) -> None:
-    outcome, _ = carry_out(PLANS[what])
+    outcome, _ = run_plan(PLANS[what])
     assert outcome.verdict == "valid", outcome.reason

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tercet.core.auth.interval_set import Coverage
+from tercet.core.auth.interval_set import IntervalSet
 from tercet.core.lease.deadlines import Deadlines
 from tercet.core.lease.lessor import Lessor
 from tercet.core.members import Members
@@ -17,7 +17,7 @@ from tercet.core.mvcc.store import Store
 from tercet.core.statemachine.registry import Machines
 from tercet.core.statemachine.table import Table
 from tercet.core.v2 import auth, tree
-from tercet.jepsen_like.campaign.plan import Outcome, Plan, Record, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, Record, RunResult, run_plan
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.locks import keys_only_without_lease
@@ -26,16 +26,16 @@ from tercet.jepsen_like.workloads.features.registry import GUESTS, faults_for
 from tercet.jepsen_like.workloads.features.v2 import keys as guests_tree
 from tercet.jepsen_like.workloads.features.v2 import ttl
 from tercet.net.background.compactor import Compactor
-from tercet.net.background.lease_expiry import LeaseKeeper
+from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.background.v2_expiry import V2Expiry
 from tercet.net.client import lease
-from tercet.net.client.recipes.mutex import Held, Line
-from tercet.net.client.rpc import Client, Compare, watch
+from tercet.net.client.recipes.mutex import LockHandle, WaitQueue
+from tercet.net.client.rpc import Compare, RpcClient, watch
 from tercet.net.client.rpc.values import GetResult
 from tercet.net.client.transaction import Transaction
 from tercet.net.client.txn_builder import Key
-from tercet.net.node.read_index import Done, Reads
-from tercet.net.server.services.concurrency import Contest
+from tercet.net.node.read_index import Done, ReadIndexQueue
+from tercet.net.server.services.concurrency import LockQueue
 from tercet.net.server.services.lease import LeaseService
 from tercet.net.server.startup_gate import StartupGate
 from tercet.sim.faults.catalog import Fault
@@ -44,8 +44,8 @@ from tercet.sim.faults.catalog import Fault
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
 
 
-def visit(guest: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3) -> tuple[Outcome, Record]:
-    return carry_out(
+def visit(guest: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3) -> tuple[RunResult, Record]:
+    return run_plan(
         Plan(
             seed=seed, nodes=nodes, seconds=seconds, profile="register", guests=(guest,), clients=3,
             pause_ms=2000, schedule=faults_for((guest,), FAULTS.get(guest, ()), seconds),
@@ -59,8 +59,8 @@ async def nobody(*_: object) -> None:
 
 def _look_at_first_keys(patch: pytest.MonkeyPatch) -> None:
     """Who may do something with the first key of a range may do it with all."""
-    covers = Coverage.covers
-    patch.setattr(Coverage, "covers", lambda known, start, _: covers(known, start, start + b"\0"))
+    covers = IntervalSet.covers
+    patch.setattr(IntervalSet, "covers", lambda known, start, _: covers(known, start, start + b"\0"))
 
 
 def _holds_never(*_: object) -> Steps[bool]:
@@ -78,11 +78,11 @@ def _forget_pins(patch: pytest.MonkeyPatch) -> None:
 def _join_any_round(patch: pytest.MonkeyPatch) -> None:
     """Who asks to read is served by a round that had begun before."""
 
-    def ask(reads: Reads, done: Done, deadline: float) -> None:
+    def ask(reads: ReadIndexQueue, done: Done, deadline: float) -> None:
         rounds = [found.readers for found in reads._rounds.values()]
         [reads._waiting, *rounds][-1].append((done, deadline))
 
-    patch.setattr(Reads, "ask", ask)
+    patch.setattr(ReadIndexQueue, "ask", ask)
 
 
 def _drop_all(table: dict[object, dict[object, None]], place: object, _: object) -> bool:
@@ -117,7 +117,7 @@ SECONDS = {
 #: By guest, a mistake that it must find.
 MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "api-2": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
-    "contests": lambda patch: patch.setattr(Line, "_before", nobody),
+    "contests": lambda patch: patch.setattr(WaitQueue, "_before", nobody),
     "hearsay": _join_any_round,
     "leases": lambda patch: patch.setattr(Lessor, "detach", lambda *_: None),
     "library": lambda patch: patch.setattr(Key, "missing", Key.exists),
@@ -126,11 +126,13 @@ MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
     "past": lambda patch: patch.setattr(Compactor, "_compact", nobody),
     "permissions": _look_at_first_keys,
-    "queues": lambda patch: patch.setattr(Held, "is_held", lambda held: Compare.version(held.key, "=", 0)),
+    "queues": lambda patch: patch.setattr(
+        LockHandle, "is_held", lambda held: Compare.version(held.key, "=", 0)
+    ),
     "readers": _forget_pins,
     "rush": lambda patch: patch.setattr(compare, "_range_holds", _holds_never),
     "signed-tokens": lambda patch: patch.setattr(watch, "_RENEWALS_MAX", 0),
-    "tokens": lambda patch: patch.setattr(Client, "lacks_token", lambda *_: False),
+    "tokens": lambda patch: patch.setattr(RpcClient, "lacks_token", lambda *_: False),
     "ttls": lambda patch: patch.setattr(V2Expiry, "_follow", lambda *_: None),
     "upgrades": _keep_what_is_prepared,
     "watchers": lambda patch: patch.setattr(watch_index, "_drop", _drop_all),
@@ -154,7 +156,7 @@ def test_a_guest_finds_a_mistake_in_what_it_uses(guest: str, monkeypatch: pytest
 @pytest.mark.parametrize("mutation", ["apply-depends-on-clock", "set-order-per-member"])
 def test_the_machines_workload_finds_a_result_that_depends_on_the_member(mutation: str) -> None:
     plan = Plan(seed=3, seconds=2.0, clients=1, schedule=(), guests=("machines",), mutation=mutation)
-    outcome, _ = carry_out(plan)
+    outcome, _ = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "machines"), outcome.reason
 
 
@@ -208,14 +210,14 @@ def test_who_was_told_that_a_lease_goes_on_can_rely_on_it(monkeypatch: pytest.Mo
 
 def test_leases_end_though_leadership_goes_to_and_fro(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that comes back thinks that it has ended what it had only begun to end."""
-    begin = LeaseKeeper.__init__
+    begin = LeaseExpirer.__init__
 
-    def begin_otherwise(keeper: LeaseKeeper, *arguments: Any, **named: Any) -> None:
+    def begin_otherwise(keeper: LeaseExpirer, *arguments: Any, **named: Any) -> None:
         begin(keeper, *arguments, **named)
         keeper._expiring = _Kept()  # type: ignore[assignment]
 
-    monkeypatch.setattr(LeaseKeeper, "__init__", begin_otherwise)
-    outcomes = (carry_out(Plan(seed=seed, profile="lease"))[0] for seed in range(100, 130))
+    monkeypatch.setattr(LeaseExpirer, "__init__", begin_otherwise)
+    outcomes = (run_plan(Plan(seed=seed, profile="lease"))[0] for seed in range(100, 130))
     outcome = next(one for one in outcomes if one.verdict != "valid")
     assert "was still there" in outcome.reason
 
@@ -253,7 +255,7 @@ def test_what_a_transaction_writes_of_a_range_was_there_at_commit(monkeypatch: p
 
 
 @pytest.mark.parametrize(
-    ("owner", "farewell"), [(Contest, "_withdraw"), (lease, "_say_goodbye")], ids=["service", "library"]
+    ("owner", "farewell"), [(LockQueue, "_withdraw"), (lease, "_say_goodbye")], ids=["service", "library"]
 )
 def test_who_gives_up_waiting_leaves_the_line(
     owner: object, farewell: str, monkeypatch: pytest.MonkeyPatch
@@ -281,7 +283,7 @@ def test_lock_workload_finds_planted_bug(mutation: str, symptom: str) -> None:
 
 def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
     with keys_only_without_lease():
-        outcome, _ = carry_out(Plan(seed=3, seconds=3.0, guests=("contests", "queues"), schedule=()))
+        outcome, _ = run_plan(Plan(seed=3, seconds=3.0, guests=("contests", "queues"), schedule=()))
     assert outcome.verdict == "valid", outcome.reason
 
 
@@ -297,7 +299,7 @@ def test_roles_of_api_2_allow_what_they_say(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize("seed", [37, 38])
 def test_who_waits_at_a_member_that_is_behind_is_told_of_what_came_before(seed: int) -> None:
     behind = tuple(Fault(at, "no-appends", 300, (f"n{at // 500 % 3 + 1}",)) for at in range(0, 3000, 500))
-    outcome, _ = carry_out(
+    outcome, _ = run_plan(
         Plan(
             seed=seed,
             seconds=3.0,
@@ -314,7 +316,7 @@ def test_who_waits_at_a_member_that_is_behind_is_told_of_what_came_before(seed: 
 @pytest.mark.parametrize(("guest", "seed"), [("contests", 3), ("queues", 7)])
 def test_clocks_that_leap_end_leases_and_accuse_nobody(guest: str, seed: int) -> None:
     leaps = tuple(Fault(at, "clock-leap", 0, (f"n{at // 500 % 3 + 1}",), 2500) for at in range(0, 4000, 500))
-    outcome, _ = carry_out(
+    outcome, _ = run_plan(
         Plan(
             seed=seed,
             seconds=4.0,
@@ -330,7 +332,7 @@ def test_clocks_that_leap_end_leases_and_accuse_nobody(guest: str, seed: int) ->
 
 def test_a_client_that_was_killed_begins_anew_as_another_one() -> None:
     faults = (Fault(500, "kill", 300, ("c2",)), Fault(500, "pause", 2000, ("c1",)))
-    outcome, record = carry_out(
+    outcome, record = run_plan(
         Plan(seed=4, seconds=3.0, profile="register", guests=("contests",), clients=3, schedule=faults)
     )
     assert outcome.verdict == "valid", outcome.reason
@@ -360,7 +362,7 @@ def test_a_guest_does_nothing_again_whose_outcome_is_unknown() -> None:
         seed=14, seconds=4.0, profile="register", guests=("api-2",), clients=1, pause_ms=2000,
         schedule=schedule,
     )  # fmt: skip
-    outcome, record = carry_out(plan)
+    outcome, record = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
     own = [one for one in record.history.operations if one.f.startswith("api-2.")]
     assert any(one.outcome == "info" for one in own)

@@ -5,11 +5,11 @@ import msgspec
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.lease import check_leases
 from tercet.jepsen_like.history.format import (
-    Answer,
     Header,
     History,
     Kv,
     Operation,
+    Response,
     Watch,
     WatchBatch,
     WatchEvent,
@@ -25,7 +25,7 @@ def at(seconds: float) -> int:
 
 GRANT = Operation(0, "grant", at(1), at(1.1), "ok", value=2, result=(LEASE, 2))
 EXPIRY = Operation(0, "revoke", at(1.2), lease=LEASE)
-PUT = Operation(0, "put", at(1.3), at(1.4), "ok", key="k", value="v", lease=LEASE, result=Answer(2))
+PUT = Operation(0, "put", at(1.3), at(1.4), "ok", key="k", value="v", lease=LEASE, result=Response(2))
 RENEW = Operation(0, "keepalive", at(2), at(2.1), "ok", lease=LEASE, result=2)
 
 
@@ -46,7 +46,7 @@ def look(seconds: float, *kvs: Kv) -> Operation:
         at(seconds + 0.1),
         "ok",
         key="k",
-        result=Answer(revision, kvs=kvs, count=len(kvs)),
+        result=Response(revision, kvs=kvs, count=len(kvs)),
     )
 
 
@@ -71,7 +71,7 @@ def test_clocks_that_may_run_fast_are_allowed_for() -> None:
 
 
 def test_a_lease_that_was_revoked_on_purpose_may_go_at_once() -> None:
-    revoke = Operation(0, "revoke", at(2.2), at(2.4), "ok", lease=LEASE, result=Answer())
+    revoke = Operation(0, "revoke", at(2.2), at(2.4), "ok", lease=LEASE, result=Response())
     history = History((GRANT, EXPIRY, PUT, RENEW, revoke), (gone(2.3),))
     assert check_history(history).verdict == "valid"
 
@@ -86,6 +86,6 @@ def test_a_key_must_not_outlive_its_lease_in_a_healed_cluster() -> None:
 
 
 def test_the_expiry_of_a_lease_explains_a_revision() -> None:
-    after = Operation(2, "put", at(7), at(7.1), "ok", key="x", value="y", result=Answer(4))
+    after = Operation(2, "put", at(7), at(7.1), "ok", key="x", value="y", result=Response(4))
     assert check_history(History((GRANT, EXPIRY, PUT, after))).verdict == "valid"
     assert check_history(History((GRANT, PUT, after))).verdict == "invalid"

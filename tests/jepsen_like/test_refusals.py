@@ -3,16 +3,16 @@
 import pytest
 
 from tercet.jepsen_like.checkers.dispatch import check_history
-from tercet.jepsen_like.history.format import Answer, History, Kv, Operation
+from tercet.jepsen_like.history.format import History, Kv, Operation, Response
 
 GONE = "etcdserver: mvcc: required revision has been compacted"
 FUTURE = "etcdserver: mvcc: required revision is a future revision"
 PUTS = tuple(
-    Operation(1, "put", 10 * n, 10 * n + 1, "ok", key="a", value=str(n), result=Answer(n + 1))
+    Operation(1, "put", 10 * n, 10 * n + 1, "ok", key="a", value=str(n), result=Response(n + 1))
     for n in range(1, 6)
 )
-COMPACTED = Operation(2, "compact", 55, 56, "ok", at=4, result=Answer(6))
-OLD = Answer(6, (Kv("a", "2", 2, 3, 2),), 1)
+COMPACTED = Operation(2, "compact", 55, 56, "ok", at=4, result=Response(6))
+OLD = Response(6, (Kv("a", "2", 2, 3, 2),), 1)
 
 
 def failed(error: str, at: int, f: str = "get") -> Operation:
@@ -29,8 +29,8 @@ def hashed(member: str, found: int, compacted: int = 4) -> Operation:
         (failed(GONE, 4), failed(GONE, 3)),
         (failed(FUTURE, 6), failed(FUTURE, 7)),
         (failed(GONE, 5, "compact"), failed(GONE, 4, "compact")),
-        (Operation(3, "compact", 60, 61, "ok", at=7, result=Answer(6)),
-         Operation(3, "compact", 60, 61, "ok", at=7, result=Answer(7))),  # others may have written
+        (Operation(3, "compact", 60, 61, "ok", at=7, result=Response(6)),
+         Operation(3, "compact", 60, 61, "ok", at=7, result=Response(7))),  # others may have written
         (Operation(3, "get", 60, 61, "ok", key="a", at=3, result=OLD),
          Operation(3, "get", 51, 52, "ok", key="a", at=3, result=OLD)),
         (hashed("n2", 8), hashed("n2", 7)),

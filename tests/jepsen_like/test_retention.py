@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tercet.jepsen_like.checkers.auto_compaction import ENDLESS, check_forgotten, forgotten, highest
 from tercet.jepsen_like.checkers.dispatch import check_history
-from tercet.jepsen_like.history.format import Answer, Header, History, Operation
+from tercet.jepsen_like.history.format import Header, History, Operation, Response
 
 SECOND = 1_000_000_000
 GONE = "etcdserver: mvcc: required revision has been compacted"
@@ -18,7 +18,7 @@ GONE = "etcdserver: mvcc: required revision has been compacted"
 def history(asked: list[tuple[int, int]], retention: float, *others: Operation, **known: float) -> History:
     """Somebody asked at these seconds, and was told these revisions."""
     told = (
-        Operation(1, "get", at * SECOND, at * SECOND + 1, "ok", key="a", result=Answer(revision))
+        Operation(1, "get", at * SECOND, at * SECOND + 1, "ok", key="a", result=Response(revision))
         for at, revision in asked
     )
     header = msgspec.structs.replace(Header(retention=retention), **known)
@@ -56,7 +56,9 @@ def test_what_is_forgotten_too_early_is_found(f: str) -> None:
 
 def test_reads_of_the_past_may_be_refused_once_it_is_old_enough() -> None:
     puts = [
-        Operation(1, "put", at * SECOND, at * SECOND + 1, "ok", key="a", value=str(at), result=Answer(at + 1))
+        Operation(
+            1, "put", at * SECOND, at * SECOND + 1, "ok", key="a", value=str(at), result=Response(at + 1)
+        )
         for at in range(1, 9)
     ]
 

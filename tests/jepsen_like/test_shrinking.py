@@ -11,7 +11,7 @@ from tercet.jepsen_like.campaign.scenarios import MOTIFS, draw_motifs
 from tercet.jepsen_like.campaign.shrink import shrink_plan
 from tercet.jepsen_like.strategies import schedules
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
-from tercet.sim.faults.knobs import draw_sizes
+from tercet.sim.faults.knobs import draw_knobs
 
 NODES = ("n1", "n2", "n3")
 
@@ -38,7 +38,7 @@ def test_shrinking_keeps_the_two_faults_that_matter(schedule: Schedule, pick: in
 
 
 def test_sizes_that_do_not_matter_are_put_back_to_usual() -> None:
-    sizes = draw_sizes(3)
+    sizes = draw_knobs(3)
     plan = Plan(seed=3, schedule=(), clients=1, sizes=sizes)
     shrunk = shrink_plan(plan, lambda plan: "snapshot_count" in (plan.sizes or {}))
     assert shrunk.plan.sizes == {"snapshot_count": sizes["snapshot_count"]}

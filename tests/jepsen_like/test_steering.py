@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import random
 
-from tercet.jepsen_like.campaign.guided import GENERATION, Steering
-from tercet.jepsen_like.campaign.plan import Outcome, Plan, written_out
+from tercet.jepsen_like.campaign.guided import GENERATION, GuidedSearch
+from tercet.jepsen_like.campaign.plan import Plan, RunResult, written_out
 from tercet.jepsen_like.campaign.scenarios import MOTIFS
 from tercet.sim.faults.catalog import kinds_named
 
 RARE = "keeper.install.renamed"
 
 
-def come_to(plan: Plan, **points: int) -> Outcome:
+def come_to(plan: Plan, **points: int) -> RunResult:
     """What a run may come to that came by these landmarks."""
-    return Outcome(
+    return RunResult(
         seed=plan.seed, digest="", verdict="valid", virtual_seconds=1, cpu_seconds=1, check_seconds=0,
         faults_fired={}, operations=1, unknown_operations=0, problems=[], plan=written_out(plan),
         points={"wal.append.after": 100, **points},
@@ -23,7 +23,7 @@ def come_to(plan: Plan, **points: int) -> Outcome:
 
 def plans_of(count: int, order: random.Random) -> list[Plan]:
     """All plans of a campaign whose runs end in any order; only seed 3 comes by something rare."""
-    steering = Steering(Plan(seed=seed, seconds=8.0) for seed in range(count))
+    steering = GuidedSearch(Plan(seed=seed, seconds=8.0) for seed in range(count))
     found: list[Plan] = []
     under_way: list[int] = []
     while len(found) < count or under_way:

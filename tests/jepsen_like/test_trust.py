@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from tercet.jepsen_like.campaign.commands import campaign
-from tercet.jepsen_like.campaign.plan import Plan, carry_out, written_out
+from tercet.jepsen_like.campaign.plan import Plan, run_plan, written_out
 from tercet.jepsen_like.campaign.store import save_run
 from tercet.jepsen_like.campaign.trust import require_trusted
 from tercet.reports.run.report import write_report
@@ -78,7 +78,7 @@ def test_generated_plans_need_no_trust() -> None:
 
 
 def test_other_files_of_a_run_execute_and_overwrite_nothing() -> None:
-    outcome, record = carry_out(Plan(seed=1, nodes=1, seconds=0.1, profile="register", faults="none"))
+    outcome, record = run_plan(Plan(seed=1, nodes=1, seconds=0.1, profile="register", faults="none"))
     outcome.verdict, outcome.plan = "invalid", msgspec.structs.replace(outcome.plan, against=COMMAND)
     save_run(Path("run"), outcome, record)
     Path("notes").write_text("mine")

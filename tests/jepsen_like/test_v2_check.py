@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.history.format import (
-    Answer,
     Header,
     History,
     Kv,
     Operation,
+    Response,
     Watch,
     WatchBatch,
     WatchEvent,
@@ -26,7 +26,7 @@ def call(f: str, index: int, invoke: float, *, mod: int = 0, value: str = "", tt
     """One that took 0.1 s and was answered."""
     kvs = (Kv("/k/a", value, mod, mod, 0),) if mod else ()
     times = int(invoke * SECOND), int((invoke + 0.1) * SECOND)
-    return Operation(1, f, *times, "ok", "/k/a", value, Answer(index, kvs), lease=ttl)
+    return Operation(1, f, *times, "ok", "/k/a", value, Response(index, kvs), lease=ttl)
 
 
 WRITE = call("put", 5, 1, mod=5, value="x")
@@ -61,7 +61,7 @@ def test_keys_that_end_too_soon_or_too_late_are_objected_to() -> None:
 
 @pytest.mark.parametrize("seed", [2, 3, 6])
 def test_a_run_under_faults_is_valid(seed: int) -> None:
-    outcome, _ = carry_out(Plan(seed=seed, profile="v2", seconds=8.0))
+    outcome, _ = run_plan(Plan(seed=seed, profile="v2", seconds=8.0))
     assert (outcome.verdict, outcome.reason) == ("valid", "")
 
 
@@ -72,5 +72,5 @@ def test_a_run_under_faults_is_valid(seed: int) -> None:
 def test_planted_bugs_of_api_2_are_found_soon(mutation: str, checker: str, plan: dict[str, Any]) -> None:
     """Two of three runs show V1, where clients are busy, every one V2."""
     plans = (Plan(seed=seed, profile="v2", mutation=mutation, **plan) for seed in range(1, 31))
-    outcomes = (carry_out(plan)[0] for plan in plans)
+    outcomes = (run_plan(plan)[0] for plan in plans)
     assert next(outcome.checker for outcome in outcomes if outcome.verdict == "invalid") == checker

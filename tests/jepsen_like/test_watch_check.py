@@ -8,11 +8,11 @@ from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.checkers.kubernetes import as_etcd_tells
 from tercet.jepsen_like.checkers.watch import without_progress
 from tercet.jepsen_like.history.format import (
-    Answer,
     Header,
     History,
     Kv,
     Operation,
+    Response,
     View,
     Watch,
     WatchBatch,
@@ -29,14 +29,14 @@ GONE_EARLY = Kv("a", "", 0, 3, 0)
 
 
 def put(at: int, kv: Kv) -> Operation:
-    return Operation(1, "put", at, at + 1, "ok", key=kv.key, value=kv.value, result=Answer(kv.mod_revision))
+    return Operation(1, "put", at, at + 1, "ok", key=kv.key, value=kv.value, result=Response(kv.mod_revision))
 
 
 OPERATIONS = (
     put(10, A2),
     put(20, A3),
     put(30, B4),
-    Operation(1, "delete", 40, 41, "ok", key="a", result=Answer(5, count=1)),
+    Operation(1, "delete", 40, 41, "ok", key="a", result=Response(5, count=1)),
     put(50, A6),
 )
 EVENTS = (
@@ -156,9 +156,9 @@ def test_filtered_events_must_not_come() -> None:
 
 def test_all_events_of_a_revision_come_in_one_batch() -> None:
     swap = (
-        Operation(1, "put", 10, 11, "ok", key="a", value="1", result=Answer(2)),
-        Operation(1, "put", 20, 21, "ok", key="b", value="1", result=Answer(3)),
-        Operation(1, "delete", 30, 31, "ok", key="a", range_end="c", result=Answer(4, count=2)),
+        Operation(1, "put", 10, 11, "ok", key="a", value="1", result=Response(2)),
+        Operation(1, "put", 20, 21, "ok", key="b", value="1", result=Response(3)),
+        Operation(1, "delete", 30, 31, "ok", key="a", range_end="c", result=Response(4, count=2)),
     )
     gone = [WatchEvent("delete", Kv(key, "", 0, 4, 0)) for key in "ab"]
     together = Watch(7, "a", 1, range_end="c", start_revision=4, batches=(WatchBatch(50, 4, tuple(gone)),))
@@ -169,7 +169,7 @@ def test_all_events_of_a_revision_come_in_one_batch() -> None:
 
 def test_nobody_reads_less_than_a_watch_has_told() -> None:
     heard = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS[:2]))  # told at 100 and 101
-    old = Operation(2, "get", 15, 16, "ok", key="a", result=Answer(2, kvs=(A2,), count=1))
+    old = Operation(2, "get", 15, 16, "ok", key="a", result=Response(2, kvs=(A2,), count=1))
     stale = msgspec.structs.replace(old, invoke=105, returned=106)
     lost = (OPERATIONS[0], Operation(1, "put", 20, key="a", value="2"))
     assert check_history(History((*lost, old), (heard,))).verdict == "valid"
@@ -201,8 +201,8 @@ def test_a_watch_tells_since_when_a_key_is_there(created: int, verdict: str) -> 
         (
             Operation(1, "put", 1, None, "info", key="a", value="1"),
             Operation(2, "put", 2, None, "info", key="b", value="2"),
-            Operation(3, "get", 3, 10, "ok", key="b", result=Answer(3, (), 1), view=View(count_only=True)),
-            Operation(3, "put", 11, 12, "ok", key="a", value="3", result=Answer(4)),
+            Operation(3, "get", 3, 10, "ok", key="b", result=Response(3, (), 1), view=View(count_only=True)),
+            Operation(3, "put", 11, 12, "ok", key="a", value="3", result=Response(4)),
             Operation(5, "leases.judged", 13, 14, "ok", value=1),
         ),
         (
@@ -247,11 +247,11 @@ def test_a_deletion_tells_since_when_its_key_was_there(created: int, verdict: st
         Operation(4, "put", 10, key="b", value="1"),
         Operation(5, "put", 11, key="a", value="1"),
         Operation(6, "put", 12, key="b", value="2"),
-        Operation(1, "put", 9, 20, "ok", key="b", value="3", result=Answer(4)),
-        Operation(1, "delete", 30, 31, "ok", key="b", result=Answer(6, count=1)),
+        Operation(1, "put", 9, 20, "ok", key="b", value="3", result=Response(4)),
+        Operation(1, "delete", 30, 31, "ok", key="b", result=Response(6, count=1)),
         Operation(7, "delete", 40, key="a"),
-        Operation(1, "put", 41, 50, "ok", key="a", value="2", result=Answer(7)),
-        Operation(1, "get", 60, 61, "ok", key="b", result=Answer(8, count=0)),
+        Operation(1, "put", 41, 50, "ok", key="a", value="2", result=Response(7)),
+        Operation(1, "get", 60, 61, "ok", key="b", result=Response(8, count=0)),
     )
     told = WatchBatch(80, 8, (WatchEvent("delete", Kv("a", "", 0, 8, 0), last),))
     history = History(operations, (watch(told, start_revision=8),))

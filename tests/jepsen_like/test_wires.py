@@ -10,12 +10,12 @@ import pytest
 import trio
 
 from tercet.core.wire.peer import MAGIC, Hello, encode
-from tercet.jepsen_like.real.network import CLIENTS, Time, Wires
+from tercet.jepsen_like.real.network import CLIENTS, ProxyNetwork, Time
 from tercet.jepsen_like.real.port_reservation import HOST
 
 
 @asynccontextmanager
-async def echo(peers: bool = False) -> AsyncIterator[tuple[Wires, int]]:
+async def echo(peers: bool = False) -> AsyncIterator[tuple[ProxyNetwork, int]]:
     """A server n1 that says what it hears, behind wires, and the port to dial."""
 
     async def serve(stream: trio.SocketStream) -> None:
@@ -25,7 +25,7 @@ async def echo(peers: bool = False) -> AsyncIterator[tuple[Wires, int]]:
 
     async with trio.open_nursery() as nursery:
         (listener,) = await nursery.start(partial(trio.serve_tcp, serve, 0, host=HOST))
-        wires = Wires(Time())
+        wires = ProxyNetwork(Time())
         server = listener.socket.getsockname()[1]
         relay = (wires.before_peers if peers else wires.before_clients)("n1", server)
         nursery.start_soon(relay.run)

@@ -4,30 +4,30 @@ import pytest
 import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected
-from tercet.jepsen_like.history.format import Answer, Header, Operation
+from tercet.jepsen_like.history.format import Header, Operation, Response
 from tercet.jepsen_like.workloads.recorder import Recorder
 
 
-async def answer() -> Answer:
-    return Answer(2)
+async def answer() -> Response:
+    return Response(2)
 
 
-async def reject() -> Answer:
+async def reject() -> Response:
     raise Rejected("no")
 
 
-async def lose() -> Answer:
+async def lose() -> Response:
     raise OutcomeUnknown("perhaps")
 
 
 async def test_outcomes_follow_the_tree_of_errors() -> None:
     recorder = Recorder(Header())
     put = Operation(1, "put", 0, key="a", value="x")
-    assert await recorder.call(put, answer, lambda: 5) == Answer(2)
+    assert await recorder.call(put, answer, lambda: 5) == Response(2)
     assert await recorder.call(put, reject, lambda: 5) is None
     assert await recorder.call(put, lose, lambda: 5) is None
     ok, fail, info = recorder.history().operations
-    assert (ok.outcome, ok.invoke, ok.returned, ok.result) == ("ok", 5, 6, Answer(2))
+    assert (ok.outcome, ok.invoke, ok.returned, ok.result) == ("ok", 5, 6, Response(2))
     assert (fail.outcome, fail.invoke, fail.returned, fail.error) == ("fail", 7, 8, "no")
     assert (info.outcome, info.invoke, info.returned, info.error) == ("info", 9, None, "perhaps")
     assert recorder.asked == 3
@@ -37,7 +37,7 @@ async def test_what_is_cancelled_stays_open() -> None:
     recorder = Recorder(Header())
     with trio.CancelScope() as scope:
 
-        async def cancelled() -> Answer:
+        async def cancelled() -> Response:
             scope.cancel()
             await trio.lowlevel.checkpoint()
             raise AssertionError("not reached")
@@ -50,7 +50,7 @@ async def test_what_is_cancelled_stays_open() -> None:
 async def test_other_errors_are_bugs_and_leave_the_operation_open() -> None:
     recorder = Recorder(Header())
 
-    async def broken() -> Answer:
+    async def broken() -> Response:
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):

@@ -9,7 +9,7 @@ from typing import Any, cast
 import trio
 
 from tercet.core import raft
-from tercet.core.machine import Command, Machine, Outcome
+from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.raft.types import (
     AppendReply,
     Entry,
@@ -133,7 +133,7 @@ class Bench:
             tick_seconds=0.1,
             incarnation=3,
         )
-        self.outcomes: list[Outcome | RpcError] = []
+        self.outcomes: list[ApplyResult | RpcError] = []
 
     def put(self, key: bytes, value: bytes = b"v") -> None:
         self.node.propose(Command.PUT, put(key, value), self.outcomes.append)

@@ -15,11 +15,11 @@ import trio
 from tercet.core.errors import Corruption, OutcomeUnknown
 from tercet.core.trace import read_trace, verify
 from tercet.net.cli.server.command_line import parse
-from tercet.net.client.rpc import Client, RequestTimedOut, Unreachable
+from tercet.net.client.rpc import RequestTimedOut, RpcClient, Unreachable
 from tercet.net.config import MemberConfig
-from tercet.net.member import Running, run_member
+from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
-from tercet.net.startup.bootstrap import BootstrapRefused
+from tercet.net.startup.bootstrap import BootstrapError
 from tercet.net.startup.url_compare import UnknownHost, same_urls
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -67,7 +67,7 @@ def test_three_members_elect_a_leader_and_serve_on_every_member() -> None:
     in_cluster(test)
 
 
-async def write(client: Client, count: int, acknowledged: list[bytes]) -> None:
+async def write(client: RpcClient, count: int, acknowledged: list[bytes]) -> None:
     """Put distinct keys, noting those that were acknowledged; some meet a member that is silent."""
     for number in range(count):
         key = b"key-%04d" % number
@@ -231,7 +231,7 @@ async def start_and_stop(settings: MemberConfig) -> list[str]:
     lines: list[str] = []
     world = real_world("one", seed=1, log_level="debug", write_log=lines.append)
     async with trio.open_nursery() as nursery:
-        running: Running = await nursery.start(partial(run_member, world, settings))
+        running: RunningMember = await nursery.start(partial(run_member, world, settings))
         assert len(running.client_addresses) == len(settings.listen_client_urls)
         with trio.fail_after(90):
             await running.ready.wait()
@@ -278,7 +278,7 @@ async def test_a_member_that_is_stopped_in_the_middle_of_its_start_ends(tmp_path
             world = real_world("n1", seed=1, write_log=partial(stop_at, moments, seen, scope))
             with trio.fail_after(PATIENCE):
                 async with trio.open_nursery() as nursery:
-                    running: Running = await nursery.start(run_member, world, config(tmp_path))
+                    running: RunningMember = await nursery.start(run_member, world, config(tmp_path))
                     await running.ready.wait()
                     started = len(seen) < moments
                     nursery.cancel_scope.cancel()
@@ -361,7 +361,7 @@ async def test_who_advertises_another_address_than_the_first_members_know_is_ref
 async def test_data_of_a_cluster_with_another_token_begins_no_new_cluster(tmp_path: Path) -> None:
     await start_and_stop(config(tmp_path))
     error = await refusal(config(tmp_path, initial_cluster_token="another"))
-    assert isinstance(error, BootstrapRefused) and 'its token is "etcd-cluster"' in str(error)
+    assert isinstance(error, BootstrapError) and 'its token is "etcd-cluster"' in str(error)
 
 
 async def test_a_member_that_is_not_in_the_initial_cluster_is_refused(tmp_path: Path) -> None:

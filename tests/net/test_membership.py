@@ -13,10 +13,10 @@ from tercet.core.backend_schema import load_machine
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.config import MemberConfig
 from tercet.net.node.node import Node
-from tercet.net.startup.bootstrap import Start, plan_start
+from tercet.net.startup.bootstrap import BootstrapResult, plan_start
 from tercet.net.world import InlineCompute, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.engine.seeds import stream
@@ -58,22 +58,22 @@ def urls(names: Sequence[str]) -> tuple[str, ...]:
     return tuple(url(name) for name in names)
 
 
-async def ids(client: Client) -> dict[str, int]:
+async def ids(client: RpcClient) -> dict[str, int]:
     """Member ids by the host in their peer URLs, so that those that have not started are found, too."""
     return {member.peer_urls[0].split("/")[2].split(":")[0]: member.id for member in await client.members()}
 
 
-async def add(client: Client, name: str, *, learner: bool = False) -> None:
+async def add(client: RpcClient, name: str, *, learner: bool = False) -> None:
     request = rpc.MemberAddRequest(peerURLs=[f"http://{name}:2380"], isLearner=learner)
     await client.call("/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse.FromString)
 
 
-async def remove(client: Client, name: str) -> None:
+async def remove(client: RpcClient, name: str) -> None:
     request = rpc.MemberRemoveRequest(ID=(await ids(client))[name])
     await client.call("/etcdserverpb.Cluster/MemberRemove", request, rpc.MemberRemoveResponse.FromString)
 
 
-async def promote(client: Client, name: str) -> None:
+async def promote(client: RpcClient, name: str) -> None:
     request = rpc.MemberPromoteRequest(ID=(await ids(client))[name])
     await client.call("/etcdserverpb.Cluster/MemberPromote", request, rpc.MemberPromoteResponse.FromString)
 
@@ -105,7 +105,7 @@ async def agree(sim: SimWorld, cluster: Cluster, names: Sequence[str]) -> None:
     raise AssertionError(f"{names} do not agree: {answers}")
 
 
-async def write(client: Client, done: list[int], count: int = 10_000, pause: float = 0.0) -> None:
+async def write(client: RpcClient, done: list[int], count: int = 10_000, pause: float = 0.0) -> None:
     """Put a counter under distinct keys until cancelled; ``done`` gets those that were acknowledged."""
     for number in range(count):
         await client.world.clock.sleep(pause)
@@ -116,7 +116,7 @@ async def write(client: Client, done: list[int], count: int = 10_000, pause: flo
         done.append(number)
 
 
-async def all_there(client: Client, done: list[int]) -> None:
+async def all_there(client: RpcClient, done: list[int]) -> None:
     found = await client.get(b"n", range_end=b"o", timeout=10)
     there = {kv.key for kv in found.kvs}
     assert done and [number for number in done if b"n%06d" % number not in there] == []
@@ -162,7 +162,7 @@ def test_a_newcomer_waits_for_who_answers_late() -> None:
         name="n2", data_dir="/data", initial_cluster={"n1": ("http://n1:2380",), "n2": own},
         initial_cluster_state="existing", initial_advertise_peer_urls=own,
     )  # fmt: skip
-    found: list[Start] = []
+    found: list[BootstrapResult] = []
 
     async def begin(world: World) -> None:
         found.append(await plan_start(world, config))
@@ -538,7 +538,7 @@ def test_no_write_is_lost_while_members_come_go_crash_and_hand_over_at_random(se
     in_cluster(test, seed=seed, **SMALL, **LOOSE)
 
 
-async def ids_in_time(sim: SimWorld, client: Client) -> dict[str, int]:
+async def ids_in_time(sim: SimWorld, client: RpcClient) -> dict[str, int]:
     """The members as a quorum knows them, once there is one."""
     for _ in range(60):
         try:
@@ -607,7 +607,7 @@ def test_a_start_gives_holes_back_when_there_are_enough_of_them() -> None:
             await client.put(b"k", b"v", timeout=10)
             assert await size(client) < before - (2 << 20)
 
-    async def size(client: Client) -> int:
+    async def size(client: RpcClient) -> int:
         answer = rpc.StatusResponse.FromString
         found = await client.call("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), answer)
         return found.dbSize

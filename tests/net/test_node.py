@@ -10,7 +10,7 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.errors import Corruption
-from tercet.core.machine import Command, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, encode_command
 from tercet.core.members import MemberCommand, MemberView
 from tercet.core.raft.types import (
     AppendRequest,
@@ -37,7 +37,7 @@ def test_a_sole_member_leads_at_once_and_answers_a_proposal() -> None:
         bench.put(b"a")
         await bench.settle()
         [outcome] = bench.outcomes
-        assert isinstance(outcome, Outcome) and (outcome.revision, outcome.error) == (2, None)
+        assert isinstance(outcome, ApplyResult) and (outcome.revision, outcome.error) == (2, None)
 
     on_bench(test)
 
@@ -137,7 +137,7 @@ def test_a_proposal_held_for_want_of_a_leader_goes_to_the_leader_that_appears() 
         assert append.entries[0].data.endswith(put(b"a"))
         bench.acknowledge(append.entries[0].index)
         await bench.settle()
-        assert len(bench.outcomes) == 1 and isinstance(bench.outcomes[0], Outcome)
+        assert len(bench.outcomes) == 1 and isinstance(bench.outcomes[0], ApplyResult)
 
     on_bench(test, members=3)
 
@@ -352,12 +352,12 @@ def test_what_others_forwarded_while_leadership_moves_is_passed_on_to_the_next_l
 
 def test_a_change_of_members_is_refused_by_the_machine_and_so_by_raft() -> None:
     async def test(bench: Bench) -> None:
-        outcomes: list[Outcome | RpcError] = []
+        outcomes: list[ApplyResult | RpcError] = []
         unknown = rpc.MemberRemoveRequest(ID=9).SerializeToString()
         bench.node.propose_change(MemberCommand.REMOVE, unknown, outcomes.append)
         await bench.settle()
         [outcome] = outcomes
-        assert isinstance(outcome, Outcome) and outcome.error == rpc_errors.MEMBER_NOT_FOUND
+        assert isinstance(outcome, ApplyResult) and outcome.error == rpc_errors.MEMBER_NOT_FOUND
         assert bench.node.state.configuration.voters == (1,)
         added = rpc.Member(ID=7, peerURLs=["http://n7:2380"], isLearner=True).SerializeToString()
         bench.node.propose_change(MemberCommand.ADD, added, outcomes.append)

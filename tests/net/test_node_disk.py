@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Outcome
+from tercet.core.machine import ApplyResult
 from tercet.core.raft.types import (
     AppendReply,
     AppendRequest,
@@ -16,7 +16,7 @@ from tercet.core.raft.types import (
     HardState,
     HeartbeatReply,
 )
-from tercet.net.node.persist import Durable, Persister
+from tercet.net.node.persist import Persister, WalBatch
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
@@ -55,7 +55,7 @@ def test_proposals_are_refused_while_too_many_bytes_of_them_are_under_way() -> N
         await bench.settle()
         bench.put(b"a", bytes(800))
         await bench.settle()
-        assert len(bench.outcomes) == 4 and isinstance(bench.outcomes[-1], Outcome)
+        assert len(bench.outcomes) == 4 and isinstance(bench.outcomes[-1], ApplyResult)
 
     on_bench(test)
 
@@ -128,7 +128,7 @@ def test_a_single_member_applies_an_entry_only_after_its_fsync_returns() -> None
 
 
 def test_entries_owed_for_the_disk_replace_the_tail_they_conflict_with() -> None:
-    batch = Durable()
+    batch = WalBatch()
     batch.add_entries((Entry(1, 5), Entry(1, 6), Entry(1, 7)))
     batch.add_entries((Entry(2, 6),))
     assert batch.entries == [Entry(1, 5), Entry(2, 6)]
@@ -141,7 +141,7 @@ def test_entries_owed_for_the_disk_replace_the_tail_they_conflict_with() -> None
 def test_messages_wait_for_the_newest_batch_that_was_owed_before_them() -> None:
     async def main(world: World) -> None:
         storage = HeldStorage()
-        finished: list[Durable] = []
+        finished: list[WalBatch] = []
         persister = Persister(storage, finished.append)
         reply = HeartbeatReply(sender=1, to=2, term=1)
         assert not persister.after((reply,))

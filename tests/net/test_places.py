@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from tercet.net.connection_limits import OWN_DESCRIPTORS, Places, share_out
+from tercet.net.connection_limits import OWN_DESCRIPTORS, ConnectionLimiter, share_out
 from tercet.net.real.world import real_world
 from tercet.net.world import Connection, World
 
@@ -31,7 +31,7 @@ class Scene:
     def __init__(self, most: int) -> None:
         self.log: list[str] = []
         self.world: World = real_world("places", write_log=self.log.append)
-        self.places = Places(self.world, "client", most)
+        self.places = ConnectionLimiter(self.world, "client", most)
         self.held: list[Connection] = []
 
     async def hold(self, connection: Connection) -> None:

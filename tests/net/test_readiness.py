@@ -13,8 +13,8 @@ import trio
 from msgspec.structs import replace
 
 from tercet.core.errors import TercetError
-from tercet.jepsen_like.campaign.plan import Plan, carry_out
-from tercet.net.client.rpc import Client
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.net.client.rpc import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.world import SimWorld
@@ -82,18 +82,18 @@ def test_first_serializable_read_after_a_kill_has_the_acknowledged_write(size: i
 def test_simulation_finds_a_member_that_serves_before_its_replay() -> None:
     schedule = (Fault(1000, "power-cut-all", 300),)
     plan = Plan(seed=1, nodes=3, seconds=2.0, profile="register", clients=2, pause_ms=30, schedule=schedule)
-    assert carry_out(plan)[0].verdict == "valid"
-    outcome, _ = carry_out(replace(plan, mutation="serve-before-replay"))
+    assert run_plan(plan)[0].verdict == "valid"
+    outcome, _ = run_plan(replace(plan, mutation="serve-before-replay"))
     assert "monotonic state" in outcome.reason
 
 
-async def watch_from_now(client: Client) -> None:
+async def watch_from_now(client: RpcClient) -> None:
     async with client.watch(b"k"):
         pass
 
 
 def test_grpc_calls_get_no_response_while_the_log_tail_is_unconfirmed() -> None:
-    calls: list[Callable[[Client], Awaitable[Any]]] = [
+    calls: list[Callable[[RpcClient], Awaitable[Any]]] = [
         lambda client: client.get(b"k", serializable=True),
         lambda client: client.status(),
         watch_from_now,

@@ -15,7 +15,7 @@ from tercet.reports.lessons.lesson import load_lesson
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import packed, render_page
 from tercet.reports.player.pyodide_bundle import core_script, our_modules
-from tercet.reports.player.what_if import Turn, what_if
+from tercet.reports.player.what_if import Branch, what_if
 
 from ..conftest import missing_program
 from .browser import PROGRAM, Browser
@@ -51,7 +51,7 @@ def test_an_exported_lesson_answers_what_if_without_a_network(tmp_path: Path) ->
     (tmp_path / "lesson.core.js").write_text(core_script(PARTS))
     file = tmp_path / "lesson.html"
     file.write_text(render_page([play_view(played)], core="lesson.core.js"), encoding="utf-8")
-    here = what_if(played.trace, (Turn(12, ("crash n1", "go 20")),))
+    here = what_if(played.trace, (Branch(12, ("crash n1", "go 20")),))
     assert verify(here.records).verdict == "valid"
     with Browser(tmp_path / "profile") as page:
         page.open(f"{file.as_uri()}#election/?12:crash%20n1,go%2020")

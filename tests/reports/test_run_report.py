@@ -15,8 +15,8 @@ import pytest
 
 from tercet.core.trace import read_trace
 from tercet.jepsen_like.campaign.explanations import meaning_of
-from tercet.jepsen_like.campaign.plan import Outcome, Plan, carry_out
-from tercet.jepsen_like.campaign.store import Told, load_run, save_run
+from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan
+from tercet.jepsen_like.campaign.store import StoredLogLine, load_run, save_run
 from tercet.reports.run.chart import Window
 from tercet.reports.run.logs import log_table
 from tercet.reports.run.report import render_report, write_report
@@ -36,7 +36,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A kept run that failed."""
     for plan in PLANS:
         parts: list[bytes] = []
-        outcome, record = carry_out(plan, parts.append)
+        outcome, record = run_plan(plan, parts.append)
         if (outcome.verdict, outcome.checker) == ("invalid", "watch"):
             folder = tmp_path_factory.mktemp("campaign") / f"seed-{plan.seed}"
             save_run(folder, outcome, record, b"".join(parts))
@@ -67,7 +67,9 @@ def test_the_headline_is_about_what_was_found(checker: str, said: str) -> None:
 
 
 def test_what_a_member_says_again_and_again_stands_there_once() -> None:
-    lines = [Told(at / 10, member, "warn", "it is late", "") for at in range(4) for member in ("n1", "n2")]
+    lines = [
+        StoredLogLine(at / 10, member, "warn", "it is late", "") for at in range(4) for member in ("n1", "n2")
+    ]
     table = log_table(lines, Window(0.0, 1.0), None)
     assert table.count("it is late <b>and 3 more</b>") == table.count("it is late") == 2
 
@@ -81,7 +83,7 @@ def test_the_player_does_not_praise_a_run_that_failed(run: Path) -> None:
 @pytest.mark.parametrize("checker", ["crash", "members", "liveness", "invariants", "etcd", "a new one"])
 def test_every_check_has_words_and_needs_no_trace(run: Path, checker: str) -> None:
     kept = load_run(run)
-    outcome: Outcome = msgspec.structs.replace(kept.outcome, checker=checker, reason="<b>7</b> is missing")
+    outcome: RunResult = msgspec.structs.replace(kept.outcome, checker=checker, reason="<b>7</b> is missing")
     page = render_report(msgspec.structs.replace(kept, outcome=outcome, trace=b""), "run")
     assert "&lt;b&gt;7&lt;/b&gt; is missing." in page
     assert '<a href="#step-' not in page

@@ -18,8 +18,8 @@ from tercet.reports.i18n import say
 from tercet.reports.lessons.lesson import load_lesson
 from tercet.reports.lessons.runner import play_lesson
 from tercet.reports.player.page import play_of
-from tercet.reports.player.server import Served
-from tercet.reports.player.what_if import Question, Turn, answer, what_if
+from tercet.reports.player.server import PlayerServer
+from tercet.reports.player.what_if import Branch, Question, answer, what_if
 from tercet.sim.model.transcript import BadCommand
 
 from ..sim import load
@@ -27,7 +27,7 @@ from .browser import PROGRAM, Browser
 
 
 def ask(trace: Trace, *turns: tuple[int, str]) -> Trace:
-    return what_if(trace, tuple(Turn(at, tuple(commands.split(", "))) for at, commands in turns))
+    return what_if(trace, tuple(Branch(at, tuple(commands.split(", "))) for at, commands in turns))
 
 
 def elected(records: tuple[Record, ...]) -> list[int]:
@@ -69,7 +69,7 @@ def test_without_a_rule_the_property_that_breaks_is_named() -> None:
     story += ", campaign 3, deliver 3->2, deliver 2->3"
     with pytest.raises(BadCommand, match="no message n2->n1"):
         ask(played.trace, (start, story))
-    less = Turn(start, ("without votes on disk before they are given", *story.split(", ")))
+    less = Branch(start, ("without votes on disk before they are given", *story.split(", ")))
     reply = answer(played.trace, Question((less,)))
     assert reply.view is not None
     broken = [say(step.title) for step in reply.view.steps if step.kind == "broken"]
@@ -80,27 +80,27 @@ def test_without_a_rule_the_property_that_breaks_is_named() -> None:
 @pytest.mark.parametrize(
     ("turn", "complaint"),
     [
-        (Turn(10**6, ("go 1",)), "there is no record 1000000"),
-        (Turn(50, ("explode n1",)), "no command is called 'explode'"),
-        (Turn(50, ("without mercy",)), "no rule is called 'mercy'; there are: one vote in a term"),
-        (Turn(50, ("go 1000000",)), "need 0 to 10000 times"),
+        (Branch(10**6, ("go 1",)), "there is no record 1000000"),
+        (Branch(50, ("explode n1",)), "no command is called 'explode'"),
+        (Branch(50, ("without mercy",)), "no rule is called 'mercy'; there are: one vote in a term"),
+        (Branch(50, ("go 1000000",)), "need 0 to 10000 times"),
     ],
 )
-def test_what_cannot_be_is_answered_in_words(trace: Trace, turn: Turn, complaint: str) -> None:
+def test_what_cannot_be_is_answered_in_words(trace: Trace, turn: Branch, complaint: str) -> None:
     assert complaint in answer(trace, Question((turn,))).problem
 
 
 def test_a_recording_without_its_beginning_says_what_to_do(trace: Trace) -> None:
     late = replace(trace, records=trace.records[10:])
-    assert "start members with --trace" in answer(late, Question((Turn(20, ("go 1",)),))).problem
+    assert "start members with --trace" in answer(late, Question((Branch(20, ("go 1",)),))).problem
 
 
 # -- the local program ------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def served(trace: Trace) -> Iterator[Served]:
-    with Served([play_of(trace)], {"trace": trace}) as server:
+def served(trace: Trace) -> Iterator[PlayerServer]:
+    with PlayerServer([play_of(trace)], {"trace": trace}) as server:
         thread = Thread(target=server.serve_forever)
         thread.start()
         yield server
@@ -108,7 +108,7 @@ def served(trace: Trace) -> Iterator[Served]:
         thread.join()
 
 
-def post(served: Served, body: bytes, **headers: str) -> bytes:
+def post(served: PlayerServer, body: bytes, **headers: str) -> bytes:
     headers = {"Content-Type": "application/json", **headers}
     request = urllib.request.Request(f"{served.address}what-if", body, headers)
     with urllib.request.urlopen(request, timeout=30) as reply:
@@ -116,7 +116,7 @@ def post(served: Served, body: bytes, **headers: str) -> bytes:
         return found
 
 
-def test_the_local_program_answers_its_own_page_only(served: Served) -> None:
+def test_the_local_program_answers_its_own_page_only(served: PlayerServer) -> None:
     question = json.dumps({"play": "trace", "turns": [{"at": 50, "do": ["go 3"]}]}).encode()
     assert "view" in json.loads(post(served, question))
     assert "no question" in json.loads(post(served, b"{"))["problem"]
@@ -126,7 +126,7 @@ def test_the_local_program_answers_its_own_page_only(served: Served) -> None:
 
 
 @pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
-def test_a_click_shows_both_futures_side_by_side(served: Served, tmp_path: Path) -> None:
+def test_a_click_shows_both_futures_side_by_side(served: PlayerServer, tmp_path: Path) -> None:
     with Browser(tmp_path) as page:
         page.open(served.address)
         page.press("ArrowRight")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from tercet.core.errors import TercetError
-from tercet.sim.run import Result, Setting, run_simulation
+from tercet.sim.run import ClientContext, Result, run_simulation
 
 
 class Load:
@@ -16,7 +16,7 @@ class Load:
         self.answered = 0
         self._pause = 2 / per_second
 
-    async def client(self, setting: Setting) -> None:
+    async def client(self, setting: ClientContext) -> None:
         clock = setting.world.clock
         chance = setting.world.rng.stream("load")
         async with setting.client() as client:

@@ -13,7 +13,7 @@ from tercet.core.backend_schema import META_BUCKET, META_KEY, Meta, encode_meta
 from tercet.core.machine import Machine
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Applied, SnapshotMeta
-from tercet.sim.checkers.restart import Afresh
+from tercet.sim.checkers.restart import RestartChecker
 
 READ = 0
 
@@ -60,7 +60,7 @@ def test_a_member_is_compared_with_its_next_life(act: Callable[[Machine, Rows], 
     keeper = SimpleNamespace(on_commit=on_commit, meta=meta, backend=rows)
     node = SimpleNamespace(keeper=keeper, machine=machine, applies_in_steps=False)
     seconds = iter(range(100))
-    afresh = Afresh(lambda _: cast("Any", node), lambda: next(seconds))
+    afresh = RestartChecker(lambda _: cast("Any", node), lambda: next(seconds))
     afresh("n1", Applied(0), None, cast("RaftState", None))
 
     def commit() -> None:

@@ -14,7 +14,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -37,13 +37,13 @@ def in_cluster(test: Test, seed: int, **options: Any) -> SimWorld:
     return sim
 
 
-async def ask(client: Client, method: str, request: Any) -> Any:
+async def ask(client: RpcClient, method: str, request: Any) -> Any:
     """Any unary call."""
     path = f"/etcdserverpb.{method}"
     return await client.call(path, request, METHODS[path].response.FromString)
 
 
-async def make_users(client: Client) -> None:
+async def make_users(client: RpcClient) -> None:
     """Root and alice, who may do everything below a/."""
     for name in ("root", "alice"):
         await ask(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=f"{name}'s"))
@@ -55,7 +55,7 @@ async def make_users(client: Client) -> None:
     await ask(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="alice", role="a"))
 
 
-def user(sim: SimWorld, host: str, name: str, *endpoints: str) -> Client:
+def user(sim: SimWorld, host: str, name: str, *endpoints: str) -> RpcClient:
     """A client of a user, which logs in by itself when its token is no good."""
     sim.host(host)
     return open_client(sim.world_for(host), endpoints, login=(name, f"{name}'s"))
@@ -117,7 +117,7 @@ def test_members_agree_when_authentication_was_turned_on_while_one_lagged(
     in_cluster(test, seed, snapshot_count=snapshot_count)
 
 
-async def change_something(client: Client, rng: random.Random) -> None:
+async def change_something(client: RpcClient, rng: random.Random) -> None:
     """One change of users or roles; refusals are as good as changes."""
     name, role = rng.choice(["alice", "bob", "carol"]), rng.choice(["a", "b"])
     grant = rpc.AuthRoleGrantPermissionRequest(name=role)

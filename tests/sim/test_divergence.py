@@ -16,7 +16,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.v2.values import Write
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.workloads.features.state_machine_upgrade import Tally, TallyNext
 from tercet.net.background import corruption_check
 from tercet.net.background.corruption_check import DEFAULT_SECONDS, PAUSE_FACTOR
@@ -252,7 +252,7 @@ def test_the_default_interval_grows_when_hashing_is_slow(monkeypatch: pytest.Mon
 def test_a_campaign_run_with_a_drill_finds_the_check_that_covers_only_keys() -> None:
     def run(mutation: str, seed: int) -> str:
         plan = Plan(seed=seed, seconds=1.0, clients=1, guests=(), schedule=(), mutation=mutation)
-        return carry_out(plan)[0].reason
+        return run_plan(plan)[0].reason
 
     reasons = ((seed, run("corruption-check-keys-only", seed)) for seed in range(1, 20))
     seed, reason = next(found for found in reasons if found[1])

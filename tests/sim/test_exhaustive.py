@@ -19,9 +19,9 @@ from tercet.sim.checkers.invariants import Violation
 from tercet.sim.model.commands import _scope, explore_command
 from tercet.sim.model.exhaustive import interning, node_states, report
 from tercet.sim.model.exhaustive.counterexample import moves_of, replay_moves
-from tercet.sim.model.exhaustive.interning import Tables
+from tercet.sim.model.exhaustive.interning import Interner
 from tercet.sim.model.exhaustive.node_model import digest_of
-from tercet.sim.model.exhaustive.observations import Fact, History, remember
+from tercet.sim.model.exhaustive.observations import History, Observation, remember
 from tercet.sim.model.exhaustive.report import changes_of, command_of
 from tercet.sim.model.exhaustive.scope import Scope
 from tercet.sim.model.exhaustive.search import Search
@@ -83,17 +83,17 @@ class Remembering(Search):
 
 
 def without_echoes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Tables, "normal", lambda _self, message, _node: message)
-    patch.setattr(Tables, "echoes", lambda *_: ())
+    patch.setattr(Interner, "normal", lambda _self, message, _node: message)
+    patch.setattr(Interner, "echoes", lambda *_: ())
     patch.setattr(node_states, "is_echo", lambda *_: False)
 
 
 def without_dead(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Tables, "is_dead", lambda *_: False)
+    patch.setattr(Interner, "is_dead", lambda *_: False)
 
 
 def without_answers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Tables, "answers", lambda *_: None)
+    patch.setattr(Interner, "answers", lambda *_: None)
 
 
 @pytest.mark.parametrize("without", [without_echoes, without_dead, without_answers])
@@ -201,7 +201,7 @@ def test_renaming_reaches_the_configuration_changes_in_a_log() -> None:
 
 
 def test_every_renaming_of_a_message_has_its_own_number_and_they_compose() -> None:
-    every = Tables(Scope())
+    every = Interner(Scope())
     vote = VoteRequest(sender=1, to=2, term=1, last_log_index=0, last_log_term=0)
     number = every.message_number(vote)
     assert len(every.messages) == len(list(permutations((1, 2, 3), 2)))
@@ -213,15 +213,15 @@ def test_every_renaming_of_a_message_has_its_own_number_and_they_compose() -> No
 
 
 def test_history_refuses_a_leader_without_a_committed_entry() -> None:
-    history = remember(History(), Fact(1, commits=(Entry(1, 1),)))
-    assert remember(history, Fact(2, elected=True, terms=(1,), node_id=3)).elected == ((2, 3),)
+    history = remember(History(), Observation(1, commits=(Entry(1, 1),)))
+    assert remember(history, Observation(2, elected=True, terms=(1,), node_id=3)).elected == ((2, 3),)
     with pytest.raises(Violation, match="leader completeness"):
-        remember(history, Fact(2, elected=True, terms=(2,)))
+        remember(history, Observation(2, elected=True, terms=(2,)))
     with pytest.raises(Violation, match="state machine safety"):
-        remember(history, Fact(2, commits=(Entry(2, 1),)))
+        remember(history, Observation(2, commits=(Entry(2, 1),)))
     with pytest.raises(Violation, match="election safety"):
-        first = remember(history, Fact(2, elected=True, terms=(1,), node_id=1))
-        remember(first, Fact(2, elected=True, terms=(1,), node_id=2))
+        first = remember(history, Observation(2, elected=True, terms=(1,), node_id=1))
+        remember(first, Observation(2, elected=True, terms=(1,), node_id=2))
 
 
 def test_changes_are_written_in_words() -> None:

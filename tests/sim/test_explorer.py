@@ -35,7 +35,7 @@ from tercet.core.raft import (
     follower,
 )
 from tercet.core.raft.quorum import configuration_of
-from tercet.core.raft.state import Duty
+from tercet.core.raft.state import EffectsBuilder
 from tercet.core.trace import Note, read_trace, verify
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
 from tercet.jepsen_like.mutations.mutation import rerouted
@@ -44,8 +44,8 @@ from tercet.sim.model.random.configurations import quorums_meet
 from tercet.sim.model.random.disk import Disk
 from tercet.sim.model.random.parallel import explore_in_processes
 from tercet.sim.model.random.schedule import (
-    Act,
-    Deviation,
+    Action,
+    ActionKind,
     Schedule,
     Settings,
     describe,
@@ -103,13 +103,13 @@ def test_a_run_without_deviations_elects_and_commits() -> None:
 
 def test_random_schedules_contain_every_kind_of_deviation() -> None:
     seen = {deviation.act for seed in range(120) for deviation in run_seed(seed).schedule.deviations}
-    assert seen == set(Act)
+    assert seen == set(ActionKind)
 
 
 def test_every_deviation_can_be_said_in_words() -> None:
-    for act in Act:
-        amount = pack_changes((Change(ChangeKind.ADD_LEARNER, 4),)) if act == Act.CHANGE else 3000
-        assert str(act.value) not in ("", describe(Deviation(act, 1, 2, amount, 1)))
+    for act in ActionKind:
+        amount = pack_changes((Change(ChangeKind.ADD_LEARNER, 4),)) if act == ActionKind.CHANGE else 3000
+        assert str(act.value) not in ("", describe(Action(act, 1, 2, amount, 1)))
 
 
 def test_a_schedule_fits_a_command_line() -> None:
@@ -126,20 +126,20 @@ def test_what_is_not_a_schedule_is_refused(text: str) -> None:
 def test_a_torn_write_between_the_commit_hint_and_its_entries_is_survived() -> None:
     """Seed 1921 of an early explorer: half of a write survived, with a hint for the other half."""
     acts = (
-        Deviation(Act.PROPOSE, 1218513, 2),
-        Deviation(Act.CRASH_WRITE, 1283729, 1, 800000, 1),
-        Deviation(Act.PROPOSE, 1281729, 2),
-        Deviation(Act.PROPOSE, 1284665, 2),
-        Deviation(Act.PROPOSE, 1618217, 2),
-        Deviation(Act.HURRY, 1660647, 3, 20),
-        Deviation(Act.PROPOSE, 1706433, 2),
-        Deviation(Act.PROPOSE, 1734515, 2),
-        Deviation(Act.PARTITION, 1890923, 36, 2928000),
-        Deviation(Act.PROPOSE, 2210087, 2),
-        Deviation(Act.PROPOSE, 2269119, 2),
-        Deviation(Act.PROPOSE, 2307229, 2),
-        Deviation(Act.CRASH, 2798189, 4, 200000, 1),
-        Deviation(Act.CRASH_WRITE, 4952000, 2, 800000, 2),
+        Action(ActionKind.PROPOSE, 1218513, 2),
+        Action(ActionKind.CRASH_WRITE, 1283729, 1, 800000, 1),
+        Action(ActionKind.PROPOSE, 1281729, 2),
+        Action(ActionKind.PROPOSE, 1284665, 2),
+        Action(ActionKind.PROPOSE, 1618217, 2),
+        Action(ActionKind.HURRY, 1660647, 3, 20),
+        Action(ActionKind.PROPOSE, 1706433, 2),
+        Action(ActionKind.PROPOSE, 1734515, 2),
+        Action(ActionKind.PARTITION, 1890923, 36, 2928000),
+        Action(ActionKind.PROPOSE, 2210087, 2),
+        Action(ActionKind.PROPOSE, 2269119, 2),
+        Action(ActionKind.PROPOSE, 2307229, 2),
+        Action(ActionKind.CRASH, 2798189, 4, 200000, 1),
+        Action(ActionKind.CRASH_WRITE, 4952000, 2, 800000, 2),
     )
     settings = Settings(seed=1921, election_ticks=3, write_us=16_000, max_append_entries=1)
     assert replay(Schedule(settings, acts)).rule == ""
@@ -149,13 +149,13 @@ def test_a_voter_alone_sends_nothing_before_its_own_term_is_durable() -> None:
     """Seed 202300: it led a term, crashed before that was durable, and a learner was ahead for ever."""
     leave, demote = 0, pack_changes((Change(ChangeKind.ADD_LEARNER, 1),))
     acts = (
-        Deviation(Act.CRASH_WRITE, 510409, 1, 2000, 3),
-        Deviation(Act.CHANGE, 2016833, 2, demote, 2),
-        Deviation(Act.CRASH, 2200125, 2, 20000, 3),
-        Deviation(Act.HURRY, 4545161, 1, 20, 5),
-        Deviation(Act.CHANGE, 5054201, 1, leave),
-        Deviation(Act.CRASH_WRITE, 5058201, 2, 800000, 5),
-        Deviation(Act.CRASH_WRITE, 7828000, 2, 800000, 0),
+        Action(ActionKind.CRASH_WRITE, 510409, 1, 2000, 3),
+        Action(ActionKind.CHANGE, 2016833, 2, demote, 2),
+        Action(ActionKind.CRASH, 2200125, 2, 20000, 3),
+        Action(ActionKind.HURRY, 4545161, 1, 20, 5),
+        Action(ActionKind.CHANGE, 5054201, 1, leave),
+        Action(ActionKind.CRASH_WRITE, 5058201, 2, 800000, 5),
+        Action(ActionKind.CRASH_WRITE, 7828000, 2, 800000, 0),
     )
     settings = Settings(seed=202300, check_quorum=False, latency_us=4000, voters=2)
     assert replay(Schedule(settings, acts)).rule == ""
@@ -225,7 +225,7 @@ class Unexplained:
             if not says_nothing_new(event.message, before):
                 self.unexplained.append(event.message)
 
-    def note(self, now_us: int, deviation: Deviation) -> None:
+    def note(self, now_us: int, deviation: Action) -> None:
         pass
 
 
@@ -271,8 +271,8 @@ class Seen:
         self.counts["handed over"] += isinstance(event, Receive) and isinstance(event.message, TimeoutNow)
         self.counts["leased"] += state.config.read_only_lease and bool(effects.reads)
 
-    def note(self, now_us: int, deviation: Deviation) -> None:
-        self.counts["wiped"] += deviation.act == Act.WIPE
+    def note(self, now_us: int, deviation: Action) -> None:
+        self.counts["wiped"] += deviation.act == ActionKind.WIPE
 
 
 def test_random_schedules_change_members_install_snapshots_hand_over_and_read_under_leases() -> None:
@@ -353,7 +353,7 @@ def test_entries_that_replace_others_are_durable_before_they_are_acknowledged() 
     """A log that is long enough may still hold the old entries: those are not what is acknowledged."""
     careful = follower.on_append_request
 
-    def hasty(state: RaftState, request: AppendRequest, duty: Duty) -> RaftState:
+    def hasty(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> RaftState:
         after = careful(state, request, duty)
         if duty.entries and duty.entries[0].index <= state.log.last_index:
             duty.send += duty.send_after_persist

@@ -21,9 +21,9 @@ from tercet.sim.faults.catalog import (
     kinds_named,
 )
 from tercet.sim.faults.injectors import ARMED, BREAKERS
-from tercet.sim.faults.nemesis import Chaos
+from tercet.sim.faults.nemesis import Nemesis
 from tercet.sim.faults.operator import OPERATIONS
-from tercet.sim.testbed.scheduler_hook import HostGate
+from tercet.sim.testbed.scheduler_hook import HostScheduler
 from tercet.sim.world.message_proxy import Proxy
 from tercet.sim.world.world import SimWorld
 
@@ -82,18 +82,18 @@ class Snapshot:
         return cls(values)
 
 
-def play(schedule: Schedule, until: float, *, heal: bool = False) -> tuple[Chaos, Snapshot, Snapshot]:
+def play(schedule: Schedule, until: float, *, heal: bool = False) -> tuple[Nemesis, Snapshot, Snapshot]:
     """Play a schedule; the world half a second in, and at the end."""
-    sim = SimWorld(5, NODES, gate=HostGate())
+    sim = SimWorld(5, NODES, gate=HostScheduler())
 
-    async def main() -> tuple[Chaos, Snapshot, Snapshot]:
+    async def main() -> tuple[Nemesis, Snapshot, Snapshot]:
         connections = []
         for name in NODES:
             sim.start(name, busy)
         listener = await sim.world_for("n2").net.listen("n2", 80)
         connections.append(await sim.world_for("n1").net.connect("n2", 80))
         connections.append(await listener.accept())
-        chaos = Chaos(sim, NODES, lambda: "n1", Clerk())
+        chaos = Nemesis(sim, NODES, lambda: "n1", Clerk())
         await sim.sleep(0.1)
         chaos.play(schedule)
         await sim.sleep(0.5)
@@ -173,7 +173,7 @@ def test_a_fault_on_the_leader_without_a_leader_does_not_fire() -> None:
     sim = SimWorld(0, NODES)
 
     async def main() -> dict[str, int]:
-        chaos = Chaos(sim, NODES, lambda: None)
+        chaos = Nemesis(sim, NODES, lambda: None)
         chaos.play((Fault(0, "isolate-leader", 100, (LEADER,)),))
         await sim.sleep(1)
         return chaos.fired
@@ -187,7 +187,7 @@ def test_the_ring_shows_each_node_another_majority(size: int) -> None:
     sim = SimWorld(0, names)
 
     async def main() -> list[frozenset[str]]:
-        chaos = Chaos(sim, names, lambda: None)
+        chaos = Nemesis(sim, names, lambda: None)
         chaos.play((Fault(0, "ring", 1000, ()),))
         await sim.sleep(0.5)
         return [
@@ -247,7 +247,7 @@ def test_a_strobe_moves_the_clock_to_and_fro_and_leaves_it_right() -> None:
     sim = SimWorld(0, NODES)
 
     async def main() -> tuple[set[int], int]:
-        chaos = Chaos(sim, NODES, lambda: None)
+        chaos = Nemesis(sim, NODES, lambda: None)
         clock = sim.host("n1").clock
         right = clock.wall_ns() - sim.engine.now
         chaos.play((Fault(0, "clock-strobe", 1000, ("n1",), 700),))
@@ -303,7 +303,7 @@ def test_a_program_that_goes_on_without_waiting_soon_serves_again(kind: str, poi
 
     async def main() -> None:
         sim.start("n1", catch_up)
-        Chaos(sim, NODES, lambda: None).play((Fault(0, kind, 500, ("n1",), 400),))
+        Nemesis(sim, NODES, lambda: None).play((Fault(0, kind, 500, ("n1",), 400),))
         await sim.sleep(5)
 
     sim.run(main)
@@ -311,15 +311,15 @@ def test_a_program_that_goes_on_without_waiting_soon_serves_again(kind: str, poi
     assert ended[0] > 0.59, "it stood still at least once"
 
 
-def told(schedule: Schedule) -> tuple[Chaos, list[tuple[str, str]]]:
+def told(schedule: Schedule) -> tuple[Nemesis, list[tuple[str, str]]]:
     """Play a schedule for five seconds; the chaos, and what it told."""
     sim = SimWorld(5, NODES)
     heard: list[tuple[str, str]] = []
 
-    async def main() -> Chaos:
+    async def main() -> Nemesis:
         for name in NODES:
             sim.start(name, busy)
-        chaos = Chaos(sim, NODES, lambda: None)
+        chaos = Nemesis(sim, NODES, lambda: None)
         chaos.on_change = lambda what, text: heard.append((what, text))
         chaos.play(schedule)
         await sim.sleep(5)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tercet.core import raft
 from tercet.core.raft import transfer
 from tercet.core.raft.state import Leadership, RaftState
-from tercet.sim.checkers.liveness import Patience
+from tercet.sim.checkers.liveness import LivenessChecker
 from tercet.sim.faults.catalog import Fault
 
 from . import load
@@ -16,7 +16,7 @@ from . import load
 
 def waited(state: RaftState, *, heard: bool) -> str:
     """What is said of a member that comes to nothing but ticks, and messages of node 2 if it hears any."""
-    patience = Patience()
+    patience = LivenessChecker()
     patience("a", None, raft.NO_EFFECTS, state)
     message = raft.Receive(raft.HeartbeatReply(sender=2, to=1, term=state.current_term))
     for _ in range(10 * state.config.election_ticks):
@@ -41,7 +41,7 @@ def test_who_has_just_been_taken_in_has_time_to_answer() -> None:
         config = raft.Config(node_id=1, voters=voters, election_ticks=3, seed=1)
         return replace(raft.restart(config, raft.HardState()), role=raft.Role.LEADER)
 
-    patience = Patience()
+    patience = LivenessChecker()
     patience("a", None, raft.NO_EFFECTS, leader(1))
     for _ in range(20):
         patience("a", raft.Tick(), raft.NO_EFFECTS, leader(1))

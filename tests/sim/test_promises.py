@@ -15,8 +15,8 @@ from tercet.core.raft.types import Entry, HardState, Persisted
 from tercet.core.wal import reader
 from tercet.jepsen_like.mutations import resolve_mutation
 from tercet.net.node.core_loop import CoreLoop
-from tercet.net.node.persist import Durable, Persister
-from tercet.net.storage.committer import Keeper
+from tercet.net.node.persist import Persister, WalBatch
+from tercet.net.storage.committer import Committer
 from tercet.net.storage.wal import Storage
 from tercet.net.world import Backend, World
 from tercet.sim.checkers import durability
@@ -81,26 +81,26 @@ def _hard_states_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _the_log_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def commit(self: Keeper, node: Any) -> None:
+    async def commit(self: Committer, node: Any) -> None:
         await self._storage.release(node.machine.applied_index)
         await right(self, node)
 
-    right = Keeper._commit
-    monkeypatch.setattr(Keeper, "_commit", commit)
+    right = Committer._commit
+    monkeypatch.setattr(Committer, "_commit", commit)
 
 
 def _the_log_is_void_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """Before the snapshot that stands for it has taken the place of the database."""
 
-    async def install(self: Keeper, received: Backend, hard_state: HardState) -> Machine:
+    async def install(self: Committer, received: Backend, hard_state: HardState) -> Machine:
         row = received.get(META_BUCKET, META_KEY)
         assert row is not None
         meta = decode_meta(row)
         await self._storage.restart_at(meta.index, meta.term, hard_state)
         return await right(self, received, hard_state)
 
-    right = Keeper.install
-    monkeypatch.setattr(Keeper, "install", install)
+    right = Committer.install
+    monkeypatch.setattr(Committer, "install", install)
 
 
 def _every_torn_record_is_damage(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,7 +144,7 @@ def test_a_driver_that_promises_too_much_is_found_out(
 
 
 def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    def on_durable(self: CoreLoop, batch: Durable) -> None:  # runs in the persister's task
+    def on_durable(self: CoreLoop, batch: WalBatch) -> None:  # runs in the persister's task
         right(self, batch)
         self._turn()
 

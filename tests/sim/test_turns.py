@@ -7,7 +7,7 @@ import sys
 import pytest
 import trio
 
-from tercet.jepsen_like.campaign.plan import Plan, carry_out
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.sim.engine import engine as engines
 from tercet.sim.engine import fast_scheduler
 from tercet.sim.engine.engine import SECOND, Engine
@@ -50,9 +50,9 @@ def _told(seed: int) -> tuple[str, list[object]]:
 
 def test_trio_itself_takes_the_same_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Plan(seed=6, seconds=2.0)
-    quick = [_told(1), _told(2)], carry_out(plan)[0].digest
+    quick = [_told(1), _told(2)], run_plan(plan)[0].digest
     monkeypatch.setattr(engines, "turns_of_trio", lambda: None)
-    assert ([_told(1), _told(2)], carry_out(plan)[0].digest) == quick
+    assert ([_told(1), _told(2)], run_plan(plan)[0].digest) == quick
     assert quick[0][0] != quick[0][1]
     assert ["7"] in quick[0][0][1]
     assert "called" in quick[0][0][1]
@@ -61,9 +61,9 @@ def test_trio_itself_takes_the_same_turns(monkeypatch: pytest.MonkeyPatch) -> No
 def test_the_clock_takes_nearly_all_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Or simulations became slow without anybody noticing."""
     taken = {"clock": 0, "trio": 0}
-    run, current_time = fast_scheduler.Turns.run, Engine.current_time
+    run, current_time = fast_scheduler.FastScheduler.run, Engine.current_time
 
-    def count_run(self: fast_scheduler.Turns) -> bool:
+    def count_run(self: fast_scheduler.FastScheduler) -> bool:
         taken["clock"] += 1
         return run(self)
 
@@ -71,9 +71,9 @@ def test_the_clock_takes_nearly_all_turns(monkeypatch: pytest.MonkeyPatch) -> No
         taken["trio"] += sys._getframe(1).f_code.co_name == "unrolled_run"
         return current_time(self)
 
-    monkeypatch.setattr(fast_scheduler.Turns, "run", count_run)
+    monkeypatch.setattr(fast_scheduler.FastScheduler, "run", count_run)
     monkeypatch.setattr(Engine, "current_time", count_trio)
-    carry_out(Plan(seed=6, seconds=2.0))
+    run_plan(Plan(seed=6, seconds=2.0))
     assert taken["clock"] > 100 * taken["trio"] > 0
 
 

@@ -13,11 +13,11 @@ import pytest
 
 from tercet.core import apply_version
 from tercet.core.errors import CannotApply
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client
-from tercet.sim.checkers.convergence import Agreement
+from tercet.net.client.rpc import RpcClient
+from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import ask
 from tercet.sim.world.world import SimWorld
@@ -39,7 +39,7 @@ class Upgrade:
     def use_build(self, newest: int) -> None:
         self._monkeypatch.setattr(apply_version, "SUPPORTED", range(apply_version.INITIAL, newest + 1))
 
-    def run(self, body: Callable[[Client], Awaitable[None]]) -> None:
+    def run(self, body: Callable[[RpcClient], Awaitable[None]]) -> None:
         async def main() -> None:
             self.cluster.start()
             self.sim.adopt("app")
@@ -79,7 +79,7 @@ class Upgrade:
 def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: pytest.MonkeyPatch) -> None:
     upgrade = Upgrade(monkeypatch)
 
-    async def body(client: Client) -> None:
+    async def body(client: RpcClient) -> None:
         request = rpc.MemberAddRequest(peerURLs=["http://n4:2380"], isLearner=True)
         learner = (await ask(client, "Cluster/MemberAdd", request)).member.ID
         upgrade.cluster.join("n4", upgrade.cluster.names)
@@ -91,7 +91,7 @@ def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: p
         assert [blocker] in [one["members"] for one in waiting]
         upgrade.restart("n4")
         assert await upgrade.settled_versions() == {NEW}
-        assert Agreement(upgrade.cluster).problem() == ""
+        assert ConvergenceChecker(upgrade.cluster).problem() == ""
 
     upgrade.run(body)
     assert upgrade.sim.failures == []
@@ -101,7 +101,7 @@ def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: p
 def test_stopped_member_blocks_the_activation_and_can_be_rolled_back(monkeypatch: pytest.MonkeyPatch) -> None:
     upgrade = Upgrade(monkeypatch)
 
-    async def body(client: Client) -> None:
+    async def body(client: RpcClient) -> None:
         upgrade.restart("n1")
         await upgrade.settled_versions()
         upgrade.sim.kill("n1")
@@ -119,10 +119,10 @@ def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch:
     upgrade = Upgrade(monkeypatch)
     monkeypatch.setitem(apply_version.INTRODUCED_IN, Command.DOWNGRADE, NEW)
 
-    async def body(client: Client) -> None:
+    async def body(client: RpcClient) -> None:
         node = upgrade.cluster.nodes["n1"]
         before = node.commit_index
-        results: list[Outcome | RpcError] = []
+        results: list[ApplyResult | RpcError] = []
         node.propose(Command.DOWNGRADE, b"", results.append)
         with pytest.raises(RpcError, match=f"requires apply version {NEW}") as raised:
             await node.propose_and_wait(Command.DOWNGRADE, b"")
@@ -134,7 +134,7 @@ def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch:
 def test_rollback_after_the_activation_stops_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     upgrade = Upgrade(monkeypatch)
 
-    async def body(client: Client) -> None:
+    async def body(client: RpcClient) -> None:
         await upgrade.upgrade_all()
         serving = upgrade.cluster.nodes["n3"]
         upgrade.use_build(OLD)
@@ -155,7 +155,7 @@ def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
 ) -> None:
     upgrade = Upgrade(monkeypatch, snapshot_count=snapshot_count, snapshot_catchup_entries=2)
 
-    async def body(client: Client) -> None:
+    async def body(client: RpcClient) -> None:
         await upgrade.upgrade_all()
         for number in range(30):
             await client.put(b"key", b"%d" % number)
@@ -167,7 +167,7 @@ def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
         upgrade.use_build(NEW)
         upgrade.restart("n4")
         assert await upgrade.settled_versions() == {NEW}
-        assert Agreement(upgrade.cluster).problem() == ""
+        assert ConvergenceChecker(upgrade.cluster).problem() == ""
 
     upgrade.run(body)
     assert f"the cluster's {source} requires apply version {NEW}" in upgrade.stop_reason("n4")

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tercet.core import raft
 from tercet.core.raft import leader_lease, read_index
 from tercet.net.world import World
-from tercet.sim.checkers.safety import Watch
+from tercet.sim.checkers.safety import SafetyChecker
 from tercet.sim.world.world import SimWorld
 
 
@@ -20,7 +20,7 @@ async def idle(world: World) -> None:
 def story(*, killed: bool) -> tuple[list[str], list[str]]:
     """What is found half-way and at the end when a member that blocks for 10 ms goes wrong after 5."""
     sim = SimWorld(1, ("a",))
-    watch = Watch(sim)
+    watch = SafetyChecker(sim)
     right = raft.restart(raft.Config(node_id=1, voters=(1,), election_ticks=10, seed=1), raft.HardState())
     wrong = replace(right, commit_index=9)
     found: list[list[str]] = []
@@ -55,7 +55,7 @@ def test_a_read_that_misses_what_was_committed_is_found() -> None:
     found = []
     for forged in (False, True):
         sim = SimWorld(1, ("a",))
-        watch = Watch(sim)
+        watch = SafetyChecker(sim)
         state = raft.restart(raft.Config(node_id=1, voters=(1,), election_ticks=3, seed=1), raft.HardState())
         watch("a", None, raft.NO_EFFECTS, state)
         told: list[raft.ReadState] = []
@@ -80,7 +80,7 @@ def test_what_is_to_be_written_is_not_durable_yet() -> None:
     """A follower has written one of three entries when another leader replaces the last."""
     found = []
     for forged in (False, True):
-        watch = Watch(SimWorld(1, ("a",)))
+        watch = SafetyChecker(SimWorld(1, ("a",)))
         config = raft.Config(node_id=1, voters=(1, 2, 3), election_ticks=10, seed=1)
         state = raft.restart(config, raft.HardState())
         watch("a", None, raft.NO_EFFECTS, state)
@@ -110,7 +110,7 @@ def test_a_new_leader_that_would_answer_too_early_is_found_though_nobody_asks(
     for planted in (False, True):
         if planted:
             monkeypatch.setattr(read_index, "leader_is_ready", lambda _: True)
-        watch = Watch(SimWorld(1, ("a", "b")))
+        watch = SafetyChecker(SimWorld(1, ("a", "b")))
         config = raft.Config(node_id=1, voters=(1, 2, 3), election_ticks=4, seed=1, read_only_lease=True)
         state = raft.restart(config, raft.HardState(1, 2, 0), (entry,))
         watch("a", None, raft.NO_EFFECTS, state)

@@ -26,7 +26,7 @@ from .frames import FRAME, MAX_STREAM_ID, PREFACE, ErrorCode, Flag, FrameType
 from .hpack_decode import Field, HeaderDecoder, HeaderListTooLarge, HpackError
 from .limits import Http2Limits
 from .request_head import RequestHead, Route, build_head, malformed_trailers
-from .streams import Event, HalfClosed, MessageReceived, Partial, Stream, StreamOpened, UnaryRequest
+from .streams import Event, HalfClosed, MessageReceived, PartialRequest, Stream, StreamOpened, UnaryRequest
 
 __all__ = ["ServerConnection"]
 
@@ -169,7 +169,7 @@ class ServerConnection(Control):
         """
         partial = self.streams.get(stream_id)
         if (
-            type(partial) is not Partial
+            type(partial) is not PartialRequest
             or partial.received
             or not partial.head.direct
             or self._block_parts is not None
@@ -323,7 +323,7 @@ class ServerConnection(Control):
     def _open(self, stream_id: int, head: RequestHead, deadline: float | None, ended: bool) -> None:
         reader = MessageReader(self.limits.max_message_bytes, head.encoding)
         window = self._initial_send_window
-        kind = Stream if head.route.streaming else Partial
+        kind = Stream if head.route.streaming else PartialRequest
         stream = kind(stream_id, head, reader, deadline, window, self.limits.stream_window)
         self.streams[stream_id] = stream
         if isinstance(stream, Stream):
@@ -333,7 +333,7 @@ class ServerConnection(Control):
 
     def _on_trailers(self, stream_id: int, fields: list[Field], ended: bool) -> None:
         stream = self.streams.get(stream_id)
-        if isinstance(stream, Partial) or (isinstance(stream, Stream) and stream.remote_open):
+        if isinstance(stream, PartialRequest) or (isinstance(stream, Stream) and stream.remote_open):
             if not ended or malformed_trailers(fields):
                 raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "malformed trailers")
             self._end_of_stream(stream)
@@ -359,7 +359,7 @@ class ServerConnection(Control):
         if len(payload) < 16 and not flags & Flag.END_STREAM:
             self._spend_nuisance(1.0)
         stream = self.streams.get(stream_id)
-        if not isinstance(stream, Partial) and not (isinstance(stream, Stream) and stream.remote_open):
+        if not isinstance(stream, PartialRequest) and not (isinstance(stream, Stream) and stream.remote_open):
             self._stray_data(stream_id)
             return
         stream.recv_window -= framed
@@ -389,14 +389,14 @@ class ServerConnection(Control):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
         raise StreamFault(stream_id, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
 
-    def _feed(self, stream: Partial | Stream, payload: bytes) -> None:
+    def _feed(self, stream: PartialRequest | Stream, payload: bytes) -> None:
         reader = stream.reader
         before = reader.pending
         try:
             messages = reader.feed(payload)
         finally:
             self.buffered_bytes += reader.pending - before
-        if isinstance(stream, Partial):
+        if isinstance(stream, PartialRequest):
             if messages and stream.message is None:
                 stream.message = messages[0]
                 self.buffered_bytes += len(messages[0])
@@ -407,9 +407,9 @@ class ServerConnection(Control):
             self._hold(stream, message)
             self._events.append(MessageReceived(stream, message))
 
-    def _refuse_message(self, stream: Partial | Stream, error: RpcError, ended: bool) -> None:
+    def _refuse_message(self, stream: PartialRequest | Stream, error: RpcError, ended: bool) -> None:
         """A message was refused by its prefix: the call ends with a status."""
-        if isinstance(stream, Partial):
+        if isinstance(stream, PartialRequest):
             if ended:
                 self._settle(stream)
                 del self.streams[stream.stream_id]
@@ -422,7 +422,7 @@ class ServerConnection(Control):
         self.finish(stream, error.code, error.message)
         self._lost(stream)
 
-    def _end_of_stream(self, stream: Partial | Stream) -> None:
+    def _end_of_stream(self, stream: PartialRequest | Stream) -> None:
         expected = stream.head.content_length
         if expected is not None and stream.received != expected:
             raise StreamFault(stream.stream_id, ErrorCode.PROTOCOL_ERROR, "less DATA than content-length")

@@ -11,7 +11,7 @@ import struct
 from functools import cache
 from typing import Any
 
-from .flood_limits import Bucket, PingPolice
+from .flood_limits import KeepaliveEnforcer, TokenBucket
 from .frames import (
     DEFAULT_WINDOW,
     FRAME,
@@ -26,7 +26,7 @@ from .frames import (
 )
 from .limits import Http2Limits
 from .send import Sender
-from .streams import Outgoing, Partial, Stream, StreamReset, UnaryRequest
+from .streams import Outgoing, PartialRequest, Stream, StreamReset, UnaryRequest
 
 __all__ = ["ConnectionFault", "Control", "StreamFault", "greeting"]
 
@@ -86,9 +86,11 @@ class Control(Sender):
         #: Bytes received that no handler has taken yet, and what holding them costs.
         self.buffered_bytes = 0
         self._final_id: int | None = None
-        self._nuisance = Bucket(limits.nuisance_burst, limits.nuisance_rate, 4.0)
-        self._reset_budget = Bucket(limits.reset_burst, limits.reset_rate, 1.0)
-        self._pings = PingPolice(limits.ping_min_seconds, limits.ping_idle_seconds, limits.ping_strikes)
+        self._nuisance = TokenBucket(limits.nuisance_burst, limits.nuisance_rate, 4.0)
+        self._reset_budget = TokenBucket(limits.reset_burst, limits.reset_rate, 1.0)
+        self._pings = KeepaliveEnforcer(
+            limits.ping_min_seconds, limits.ping_idle_seconds, limits.ping_strikes
+        )
 
     # -- budgets -------------------------------------------------------------------------------------
 
@@ -112,7 +114,7 @@ class Control(Sender):
         self._put(window_frame(0, self._owed))
         self._owed = 0
 
-    def _grant(self, stream: Partial | Stream) -> None:
+    def _grant(self, stream: PartialRequest | Stream) -> None:
         unread = stream.unread if isinstance(stream, Stream) else 0
         window = self.limits.stream_window
         missing = window - stream.recv_window - unread
@@ -134,12 +136,12 @@ class Control(Sender):
             if stream.remote_open and not self.closed and stream.stream_id in self.streams:
                 self._grant(stream)
 
-    def _drop_partial(self, stream: Partial | Stream) -> None:
+    def _drop_partial(self, stream: PartialRequest | Stream) -> None:
         self.buffered_bytes -= stream.reader.pending
         stream.reader.clear()
 
-    def _settle(self, stream: UnaryRequest | Partial | Outgoing) -> None:
-        if not isinstance(stream, Partial | Stream):
+    def _settle(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
+        if not isinstance(stream, PartialRequest | Stream):
             return
         self._drop_partial(stream)
         if isinstance(stream, Stream):

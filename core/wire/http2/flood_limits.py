@@ -4,15 +4,15 @@ A bucket holds tokens. Useless acts take one, time and answered requests give so
 does real work may be as fast as it likes, and one that only resets, pings or sends empty frames runs dry.
 Refunds are computed when a token is taken: the fast path pays nothing but counting its answers.
 
-``PingPolice`` is grpc-go's keep-alive rule, which etcd's clients are tuned to.
+``KeepaliveEnforcer`` is grpc-go's keep-alive rule, which etcd's clients are tuned to.
 """
 
 from __future__ import annotations
 
-__all__ = ["Bucket", "PingPolice"]
+__all__ = ["KeepaliveEnforcer", "TokenBucket"]
 
 
-class Bucket:
+class TokenBucket:
     """Tokens: ``burst`` at first and at most; ``rate`` a second and ``per_answer`` each answer come back."""
 
     __slots__ = ("_answers", "_burst", "_last", "_per_answer", "_rate", "_tokens")
@@ -40,7 +40,7 @@ class Bucket:
         return self._tokens >= 0.0
 
 
-class PingPolice:
+class KeepaliveEnforcer:
     """Counts keep-alive PINGs that come too early; a server that has sent HEADERS or DATA forgives all."""
 
     __slots__ = ("_allowed", "_answers", "_idle", "_last", "_least", "_strikes")

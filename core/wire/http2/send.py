@@ -31,7 +31,7 @@ from .frames import (
 from .hpack_encode import encode_plain
 from .limits import Http2Limits
 from .request_head import status_block
-from .streams import Event, Outgoing, Partial, Stream, StreamReset, StreamWritable, UnaryRequest
+from .streams import Event, Outgoing, PartialRequest, Stream, StreamReset, StreamWritable, UnaryRequest
 
 __all__ = ["Sender"]
 
@@ -72,7 +72,7 @@ class Sender:
         self.queued_bytes = 0
         #: No stream has an earlier deadline than this (monotonic); None: no stream has one.
         self.next_deadline: float | None = None
-        self.streams: dict[int, UnaryRequest | Partial | Outgoing] = {}
+        self.streams: dict[int, UnaryRequest | PartialRequest | Outgoing] = {}
         self.last_stream_id = 0
         self._dirty = dirty
         self._out: list[bytes | memoryview] = []
@@ -218,7 +218,7 @@ class Sender:
             elif isinstance(stream, Stream):
                 self.finish(stream, 4, "context deadline exceeded")
                 self._events.append(StreamReset(stream))
-            elif isinstance(stream, Partial):
+            elif isinstance(stream, PartialRequest):
                 self._refuse(stream, self._status(4, "context deadline exceeded", initial=True))
         left = [s.deadline for s in self.streams.values() if s.deadline is not None]
         self.next_deadline = min(left, default=None)
@@ -251,11 +251,11 @@ class Sender:
             block = self._statuses[key] = status_block(code, message, initial)
         return block
 
-    def _settle(self, stream: UnaryRequest | Partial | Outgoing) -> None:
+    def _settle(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
         """The stream ends: settle the books of what was received for it."""
         raise NotImplementedError
 
-    def _refuse(self, stream: Partial, block: bytes) -> None:
+    def _refuse(self, stream: PartialRequest, block: bytes) -> None:
         """Answer a request that is still arriving, and stop it from arriving."""
         self._settle(stream)
         del self.streams[stream.stream_id]
@@ -335,7 +335,7 @@ class Sender:
         if stream.remote_open:
             self._send_reset(stream.stream_id, ErrorCode.NO_ERROR)
 
-    def _forget(self, stream: UnaryRequest | Partial | Outgoing) -> None:
+    def _forget(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
         """The stream was reset: drop all there is of it."""
         self._settle(stream)
         del self.streams[stream.stream_id]

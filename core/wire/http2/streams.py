@@ -1,9 +1,9 @@
 """The streams of a server connection and the events a driver gets of them.
 
-A stream is in the connection's table as long as it is open: as ``Partial`` while a unary request arrives, as
-``UnaryRequest`` while a handler has it, as ``Stream`` for a streaming call, as ``Outgoing`` when an answer
-waits for the client's window. A unary request that arrives whole never is anything but a ``UnaryRequest``,
-which is event, table entry and handle for the answer in one object.
+A stream is in the connection's table as long as it is open: as ``PartialRequest`` while a unary request
+arrives, as ``UnaryRequest`` while a handler has it, as ``Stream`` for a streaming call, as ``Outgoing`` when
+an answer waits for the client's window. A unary request that arrives whole never is anything but a
+``UnaryRequest``, which is event, table entry and handle for the answer in one object.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from ..grpc import MessageReader
 from .request_head import RequestHead
 
 __all__ = [
-    "Answers",
     "Event",
     "HalfClosed",
     "MessageReceived",
     "Outgoing",
-    "Partial",
+    "PartialRequest",
+    "Responder",
     "Stream",
     "StreamOpened",
     "StreamReset",
@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 
-class Answers(Protocol):
+class Responder(Protocol):
     """The connection as a request sees it (``http2_send.Sender``)."""
 
     owner: Any
@@ -56,7 +56,7 @@ class UnaryRequest:
 
     def __init__(
         self,
-        connection: Answers,
+        connection: Responder,
         stream_id: int,
         head: RequestHead,
         message: bytes,
@@ -85,7 +85,7 @@ class UnaryRequest:
         return self.head.metadata
 
     @property
-    def client(self) -> Answers:
+    def client(self) -> Responder:
         """Who asks: the connection."""
         return self._connection
 
@@ -110,7 +110,7 @@ class UnaryRequest:
             self._connection.fail_unary(self, code, message)
 
 
-class Partial:
+class PartialRequest:
     """A unary request of which more than one DATA frame is needed."""
 
     __slots__ = (

@@ -18,7 +18,7 @@ from google.protobuf.json_format import MessageToJson, ParseDict
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as machines
 from tercet.core.wire.services import METHODS
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.batcher import CALL
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, rpc_error
 from tercet.net.server.gateway.gateway import ROUTES
@@ -29,7 +29,7 @@ from .http_variants import READ_BYTES, send_bit_by_bit, written
 
 if TYPE_CHECKING:
     from tercet.net.client.rpc.connection import GrpcConnection
-    from tercet.sim.run import Setting
+    from tercet.sim.run import ClientContext
 
 __all__ = ["GatewayClient", "by_gateway"]
 
@@ -38,7 +38,7 @@ _PATHS: Final = {method: f"/v3{path}" for path, method in reversed(tuple(ROUTES.
 _WAITING: Final = ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign")
 
 
-class GatewayClient(Client):
+class GatewayClient(RpcClient):
     """A client that asks the gateways of its endpoints.
 
     Args:
@@ -46,7 +46,7 @@ class GatewayClient(Client):
         login: see ``open_client``.
     """
 
-    def __init__(self, like: Client, login: tuple[str, str] | None = None) -> None:
+    def __init__(self, like: RpcClient, login: tuple[str, str] | None = None) -> None:
         super().__init__(like.world, like.endpoints, request_timeout=like.request_timeout, login=login)
         self._range_streams = False  # the gateway has none
 
@@ -54,7 +54,7 @@ class GatewayClient(Client):
         return cast("GrpcConnection", GatewayConnection(self.world, connection, authority))
 
     async def command(self, machine: str, method: str, arguments: str) -> str:
-        """As ``Client.command``, alone."""
+        """As ``RpcClient.command``, alone."""
         request = machines.CallRequest(machine=machine, method=method, arguments=arguments)
         return (await self.call(CALL, request, machines.CallResponse.FromString)).result
 
@@ -62,7 +62,7 @@ class GatewayClient(Client):
 class _Setting:
     """A client's setting, but for the clients that it gives."""
 
-    def __init__(self, setting: Setting) -> None:
+    def __init__(self, setting: ClientContext) -> None:
         self._setting = setting
 
     def __getattr__(self, name: str) -> Any:
@@ -73,13 +73,13 @@ class _Setting:
         endpoint: int | None = None,
         request_timeout: float = 5.0,
         login: tuple[str, str] | None = None,
-    ) -> Client:
+    ) -> RpcClient:
         return GatewayClient(self._setting.client(endpoint, request_timeout), login)
 
 
-def by_gateway(setting: Setting) -> Setting:
+def by_gateway(setting: ClientContext) -> ClientContext:
     """The same setting, with clients that ask the gateways."""
-    return cast("Setting", _Setting(setting))
+    return cast("ClientContext", _Setting(setting))
 
 
 class GatewayConnection:

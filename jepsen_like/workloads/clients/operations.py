@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Final
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.jepsen_like.history.format import Answer, Comparison, Kv, Operation, Request, Txn, View
+from tercet.jepsen_like.history.format import Comparison, Kv, Operation, Request, Response, Txn, View
 from tercet.net.client import rpc as net
 from tercet.net.client.rpc import values
 from tercet.net.client.rpc.values import read_get
@@ -24,7 +24,7 @@ _FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
 _SHORT_BYTES: Final = 100  # no value that is written short has fewer
 
 
-async def perform(client: net.Client, asked: Operation) -> Answer:
+async def perform(client: net.RpcClient, asked: Operation) -> Response:
     """Make the call that an operation describes.
 
     Raises:
@@ -48,7 +48,7 @@ async def perform(client: net.Client, asked: Operation) -> Answer:
     raise ValueError(f"etcd has no operation {asked.f!r} with {asked.value!r}")
 
 
-async def _get(client: net.Client, asked: Operation, view: View) -> net.GetResult:
+async def _get(client: net.RpcClient, asked: Operation, view: View) -> net.GetResult:
     if view.min_mod or view.max_mod or view.min_create or view.max_create:
         message = _range(asked, view, serializable=asked.serializable).request()
         answer = await client.call(_RANGE, message, rpc.RangeResponse.FromString, repeatable=True)
@@ -148,12 +148,12 @@ def kv_of(found: net.KeyValue) -> Kv:
     )
 
 
-def _answer(result: values.Result) -> Answer:
+def _answer(result: values.Result) -> Response:
     revision = result.header.revision
     if isinstance(result, net.PutResult):
-        return Answer(revision, kvs=() if result.prev is None else (kv_of(result.prev),))
+        return Response(revision, kvs=() if result.prev is None else (kv_of(result.prev),))
     if isinstance(result, net.GetResult):
-        return Answer(revision, kvs=tuple(map(kv_of, result.kvs)), count=result.count, more=result.more)
+        return Response(revision, kvs=tuple(map(kv_of, result.kvs)), count=result.count, more=result.more)
     if isinstance(result, net.DeleteResult):
-        return Answer(revision, kvs=tuple(map(kv_of, result.prevs)), count=result.deleted)
-    return Answer(revision, succeeded=result.succeeded, answers=tuple(map(_answer, result.responses)))
+        return Response(revision, kvs=tuple(map(kv_of, result.prevs)), count=result.deleted)
+    return Response(revision, succeeded=result.succeeded, answers=tuple(map(_answer, result.responses)))

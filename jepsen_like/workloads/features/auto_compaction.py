@@ -14,8 +14,8 @@ from typing import Final
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 
-from .base import Guest, Wrong
-from .kv_model import OwnKeys
+from .base import Anomaly, FeatureClient
+from .kv_model import KvModel
 
 __all__ = ["RETENTION_SECONDS", "play_past"]
 
@@ -28,7 +28,7 @@ _LONGEST_SECONDS: Final = 25.0  # then real clients are soon cut off
 _POLL_SECONDS: Final = 0.2
 
 
-async def play_past(guest: Guest) -> None:
+async def play_past(guest: FeatureClient) -> None:
     """One scene."""
     scene = _Scene(guest)
     await scene.put()
@@ -41,9 +41,9 @@ async def play_past(guest: Guest) -> None:
 
 
 class _Scene:
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw, self.client = guest, guest.draw, guest.client
-        self.keys = OwnKeys(guest, guest.name())
+        self.keys = KvModel(guest, guest.name())
         self.serial = 0
         self.gone = 0  # the highest revision that was refused
 
@@ -81,7 +81,7 @@ class _Scene:
                 await self.put()
                 await self.guest.clock.sleep(_POLL_SECONDS)
             return
-        raise Wrong(f"revision {self.keys.revisions[0]} is never forgotten, though all is healed")
+        raise Anomaly(f"revision {self.keys.revisions[0]} is never forgotten, though all is healed")
 
     async def _is_there(self, revision: int) -> bool:
         """False when it is compacted; then all before it is, too."""

@@ -27,10 +27,10 @@ from tercet.sim.faults.operator import LOGIN, logged_in
 from ..recorder import Recorder
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import Client
-    from tercet.sim.run import Setting
+    from tercet.net.client.rpc import RpcClient
+    from tercet.sim.run import ClientContext
 
-__all__ = ["Doubt", "Guest", "Scene", "Wrong"]
+__all__ = ["Anomaly", "FeatureClient", "Indeterminate", "Scene"]
 
 T = TypeVar("T")
 
@@ -56,15 +56,15 @@ _ENDED: Final = (
 )  # fmt: skip
 
 
-class Doubt(Exception):
+class Indeterminate(Exception):
     """What became of a call is not known, or says nothing; the scene is over."""
 
 
-class Wrong(Exception):
+class Anomaly(Exception):
     """An answer that cannot be."""
 
 
-class Guest:
+class FeatureClient:
     """One guest on one client's machine.
 
     Args:
@@ -72,7 +72,7 @@ class Guest:
         client: entered; may do everything when authentication is on.
     """
 
-    def __init__(self, kind: str, recorder: Recorder, setting: Setting, client: Client) -> None:
+    def __init__(self, kind: str, recorder: Recorder, setting: ClientContext, client: RpcClient) -> None:
         self.kind, self.recorder, self.setting, self.client = kind, recorder, setting, client
         self.draw = setting.world.rng.stream(f"guests/{kind}")
         self.clock = setting.world.clock
@@ -115,7 +115,7 @@ class Guest:
         """
         answer = await self.answer(f, call, key=key, value=value)
         if isinstance(answer, RpcError):
-            raise Wrong(f"{f} {key} was refused: {answer}")
+            raise Anomaly(f"{f} {key} was refused: {answer}")
         return answer
 
     async def refused(
@@ -130,7 +130,7 @@ class Guest:
         """Make a call that must be refused so. Raises as ``ask``."""
         answer = await self.answer(f, call, key=key, value=value)
         if not isinstance(answer, RpcError):
-            raise Wrong(f"{f} {key} was not refused as {expected.message!r}, but answered {answer}")
+            raise Anomaly(f"{f} {key} was not refused as {expected.message!r}, but answered {answer}")
         self.same(f"the refusal of {f} {key}", answer.message, expected.message)
 
     async def answer(
@@ -140,7 +140,7 @@ class Guest:
         *,
         key: str = "",
         value: str | int | None = None,
-        client: Client | None = None,
+        client: RpcClient | None = None,
     ) -> T | RpcError:
         """Make a call; its answer, or why it was refused. ``client``: whose it is, if not the guest's own.
 
@@ -164,11 +164,11 @@ class Guest:
         asked = Operation(self.setting.number, f"{self.kind}.{f}", 0, key=key, value=value)
         await self.recorder.once(asked, act, self.setting.now)  # what is done twice has another answer
         if not found:
-            raise Doubt(self.recorder.last_error)
+            raise Indeterminate(self.recorder.last_error)
         if times > 1:
-            raise Doubt("it was asked for again: the first time may have counted, too")
+            raise Indeterminate("it was asked for again: the first time may have counted, too")
         if self.now > self.known_until:
-            raise Doubt("the answer came too late to be judged")
+            raise Indeterminate("the answer came too late to be judged")
         return found[0]
 
     async def together(self, *actions: Callable[[], Awaitable[object]]) -> None:
@@ -179,28 +179,28 @@ class Guest:
         async def act(action: Callable[[], Awaitable[object]]) -> None:
             try:
                 await action()
-            except (Doubt, Wrong, TercetError) as problem:
+            except (Indeterminate, Anomaly, TercetError) as problem:
                 problems.append(problem)
 
         async with trio.open_nursery() as nursery:
             for action in actions:
                 nursery.start_soon(act, action)
         if problems:
-            raise next((problem for problem in problems if isinstance(problem, Wrong)), problems[0])
+            raise next((problem for problem in problems if isinstance(problem, Anomaly)), problems[0])
 
     # -- judging ----------------------------------------------------------------------------------
 
     def same(self, what: str, found: object, wanted: object) -> None:
-        """Compare; raises ``Wrong`` with both when they differ."""
+        """Compare; raises ``Anomaly`` with both when they differ."""
         self.judged += 1
         if found != wanted:
-            raise Wrong(f"{what}: {_short(found)}, should be {_short(wanted)}")
+            raise Anomaly(f"{what}: {_short(found)}, should be {_short(wanted)}")
 
     def must(self, holds: bool, what: str) -> None:
-        """Raise ``Wrong`` unless it holds."""
+        """Raise ``Anomaly`` unless it holds."""
         self.judged += 1
         if not holds:
-            raise Wrong(what)
+            raise Anomaly(what)
 
     # -- scenes -----------------------------------------------------------------------------------
 
@@ -220,7 +220,7 @@ class Guest:
                     break
             else:
                 self._judge_silence()
-        except Wrong as wrong:
+        except Anomaly as wrong:
             self.tell("wrong", error=str(wrong))
         self.tell("judged", value=self.judged)
 
@@ -228,7 +228,7 @@ class Guest:
         """No scene comes to its end any more. Clocks may leap, a database may be full, and real machines may
         take their time."""
         if not self.leaping and self._doubt != rpc_errors.NO_SPACE.message and self.patience <= 1:
-            raise Wrong(f"nothing comes to an end though all is healed: {self._doubt}")
+            raise Anomaly(f"nothing comes to an end though all is healed: {self._doubt}")
 
     async def _play(self, scene: Scene) -> bool:
         """True when it came to its end."""
@@ -237,7 +237,7 @@ class Guest:
             await scene(self)
             if self.last:
                 await self._look_back()
-        except (Doubt, OutcomeUnknown) as doubt:
+        except (Indeterminate, OutcomeUnknown) as doubt:
             self._doubt = str(doubt)
             return False
         except TercetError as error:
@@ -246,7 +246,7 @@ class Guest:
                 return False
             if self.leaping and error in _ENDED:
                 return False
-            raise Wrong(str(error)) from error
+            raise Anomaly(str(error)) from error
         return True
 
     async def _look_back(self) -> None:
@@ -263,13 +263,15 @@ class Guest:
         self.recorder.note(Operation(number, name, begin, end, "ok", key=key, value=value, error=error))
 
 
-Scene: TypeAlias = Callable[[Guest], Awaitable[None]]
+Scene: TypeAlias = Callable[[FeatureClient], Awaitable[None]]
 
 
-async def be_guest(kind: str, scene: Scene, pause_ms: int, recorder: Recorder, setting: Setting) -> None:
+async def be_guest(
+    kind: str, scene: Scene, pause_ms: int, recorder: Recorder, setting: ClientContext
+) -> None:
     """Be one guest until ``setting.stop``, and a few seconds longer."""
     async with setting.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
-        await Guest(kind, recorder, setting, client).visit(scene, pause_ms)
+        await FeatureClient(kind, recorder, setting, client).visit(scene, pause_ms)
 
 
 def _revision_in(answer: object) -> int:

@@ -12,17 +12,17 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.client import Database
+from tercet.net.client.client import Client
 from tercet.net.client.conflict import Conflict
-from tercet.net.client.rpc import Client, ClusterRestored, Compacted, WatchCancelled
+from tercet.net.client.rpc import ClusterRestored, Compacted, RpcClient, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import Compare
 from tercet.net.client.transaction import Transaction
-from tercet.net.client.txn_builder import Key, Step
+from tercet.net.client.txn_builder import Key, TxnOp
 from tercet.net.client.values import Event, KeyValue
 from tercet.sim.faults.operator import LOGIN
 
-from .base import Doubt, Guest, Wrong
+from .base import Anomaly, FeatureClient, Indeterminate
 
 __all__ = ["play_library"]
 
@@ -47,10 +47,10 @@ class _Row(msgspec.Struct):
     lease: int = 0
 
 
-async def play_library(guest: Guest) -> None:
+async def play_library(guest: FeatureClient) -> None:
     """One scene."""
     client = guest.setting.client(request_timeout=2.0, login=LOGIN)
-    async with Database(client) as db:
+    async with Client(client) as db:
         scene = _Scene(guest, client, db)
         steps = (
             scene.put, scene.put, scene.put_if, scene.look, scene.list_some, scene.delete, scene.txn,
@@ -65,7 +65,7 @@ async def play_library(guest: Guest) -> None:
 
 
 class _Scene:
-    def __init__(self, guest: Guest, client: Client, db: Database) -> None:
+    def __init__(self, guest: FeatureClient, client: RpcClient, db: Client) -> None:
         self.guest, self.draw, self.client, self.db = guest, guest.draw, client, db
         self.prefix = f"{guest.name()}/"
         self.rows: dict[str, _Row] = {}
@@ -197,8 +197,8 @@ class _Scene:
         conditions = [self._condition() for _ in range(self.draw.randrange(3))]
         a, b = (self.prefix + name for name in self.draw.sample(_NAMES, 2))
         value = self._value()
-        then: list[Step] = [Key(a).put(value), Key(a).get(), Key(b).delete()]
-        otherwise: list[Step] = [Key(b).get(), Key(a).delete()]
+        then: list[TxnOp] = [Key(a).put(value), Key(a).get(), Key(b).delete()]
+        otherwise: list[TxnOp] = [Key(b).get(), Key(a).delete()]
         call = partial(self.db.txn, when=[one for one, _ in conditions], then=then, otherwise=otherwise)
         done = await self._ask("txn", call, a)
         holds = all(known for _, known in conditions)
@@ -291,7 +291,7 @@ class _Scene:
                                revision=written.mod_revision)  # fmt: skip
                 there = await self.guest.answer("list", read, key=prefix, client=self.client)
                 if isinstance(there, RpcError):
-                    raise Doubt("its revision was compacted")
+                    raise Indeterminate("its revision was compacted")
                 seen = {row.key.decode(): row.value.decode() for row in there.kvs}
                 self.guest.same("what a transaction wrote of a range", written.value, repr(seen))
 
@@ -302,7 +302,7 @@ class _Scene:
         try:
             return await self.db.transaction(function)
         except Conflict as error:
-            raise Wrong(str(error)) from error
+            raise Anomaly(str(error)) from error
 
     # -- what goes on -----------------------------------------------------------------------------
 
@@ -317,7 +317,7 @@ class _Scene:
             await self.list_all()
         found = await self._ask("get", partial(self.db.get, key), key)
         if found is not None and not self.guest.last:
-            raise Doubt("the cluster was not told that the lease is over")
+            raise Indeterminate("the cluster was not told that the lease is over")
         self._drop(key)
         self.guest.same(f"{key!r}, whose lease is over", found, None)
 
@@ -331,7 +331,7 @@ class _Scene:
                     break
                 await self.put()
         if scope.cancelled_caught:
-            raise Doubt("nothing was told in time")
+            raise Indeterminate("nothing was told in time")
         for found, wanted in seen:
             self.guest.same("a view", found, wanted)
 
@@ -345,11 +345,11 @@ class _Scene:
                     if len(told) == len(self.told):
                         break
             except ClusterRestored as error:
-                raise Wrong(f"a watch reported a restore that did not happen: {error}") from None
+                raise Anomaly(f"a watch reported a restore that did not happen: {error}") from None
             except (Compacted, WatchCancelled):
                 return
         if scope.cancelled_caught and not self.guest.last:
-            raise Doubt("the watch was not told everything in time")
+            raise Indeterminate("the watch was not told everything in time")
         found = [(event.key, event.value, event.created) for event in told]
         self.guest.same("what a watch tells", found, self.told)
         revisions = [event.revision for event in told]

@@ -11,7 +11,7 @@ from typing import Final
 
 from tercet.net.client.rpc import Compare, Put
 
-from .base import Guest
+from .base import FeatureClient
 
 __all__ = ["play_rush"]
 
@@ -21,7 +21,7 @@ _AT_ONCE: Final = 100  # puts in a transaction; etcd takes 128
 _LEDGER: Final = (b"g/rush/ledger/", b"g/rush/ledger0")
 
 
-async def play_rush(guest: Guest) -> None:
+async def play_rush(guest: FeatureClient) -> None:
     """Write number after number into a key, and read the last one."""
     client, key = guest.client, guest.name()
     there = await guest.ask("count", partial(client.get, _LEDGER[0], range_end=_LEDGER[1], count_only=True))
@@ -37,7 +37,7 @@ async def play_rush(guest: Guest) -> None:
                [(b"%d" % _NUMBERS, _NUMBERS)])  # fmt: skip
 
 
-async def _open_ledger(guest: Guest) -> None:
+async def _open_ledger(guest: FeatureClient) -> None:
     """Write the keys that never change; that they are there already does not matter."""
     for first in range(0, _KEYS, _AT_ONCE):
         puts = [Put(_LEDGER[0] + b"%04d" % number, b"") for number in range(first, first + _AT_ONCE)]

@@ -10,12 +10,12 @@ from tercet.net.client.rpc import Compacted, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import GetResult, KeyValue
 
-from .base import Doubt
+from .base import Indeterminate
 
 if TYPE_CHECKING:
-    from .base import Guest
+    from .base import FeatureClient
 
-__all__ = ["OwnKeys", "Told"]
+__all__ = ["KvModel", "Told"]
 
 _WATCH_SECONDS = 3.0
 
@@ -23,14 +23,14 @@ _WATCH_SECONDS = 3.0
 Told = tuple[int, bytes, KeyValue | None]
 
 
-class OwnKeys:
+class KvModel:
     """The model of all keys below a name, written from etcd's rules.
 
     ``rows`` is what is there now; ``revision`` the last one at which anything changed; ``seen`` the last
     one at which all were found as they should be.
     """
 
-    def __init__(self, guest: Guest, name: str) -> None:
+    def __init__(self, guest: FeatureClient, name: str) -> None:
         self.guest = guest
         self.prefix = f"{name}/".encode()
         self.rows: dict[bytes, KeyValue] = {}
@@ -135,7 +135,7 @@ class OwnKeys:
                 except (WatchCancelled, OutcomeUnknown):
                     return
         if scope.cancelled_caught and not self.guest.last:
-            raise Doubt("the watch was not told everything in time")
+            raise Indeterminate("the watch was not told everything in time")
         self.guest.same(f"what a watch from {since} tells", told, self.events(self.prefix, self.end, since))
 
     async def _watch(self, since: int, told: list[Told]) -> None:

@@ -25,8 +25,8 @@ from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.values import GetResult, KeyValue, read_get
 
-from .base import Guest
-from .kv_model import OwnKeys
+from .base import FeatureClient
+from .kv_model import KvModel
 from .snapshot import save_keys
 
 __all__ = ["play_readers"]
@@ -43,7 +43,7 @@ _RECENT: Final = 4  # of the revisions with changes; older ones are mostly compa
 _Rows = tuple[KeyValue, ...]
 
 
-async def play_readers(guest: Guest) -> None:
+async def play_readers(guest: FeatureClient) -> None:
     """One scene."""
     scene = _Scene(guest)
     await scene.change(_KEYS)
@@ -59,7 +59,7 @@ async def play_readers(guest: Guest) -> None:
 class _SlowRead:
     """A range as a stream, of which the client first takes one piece alone: the member has to wait."""
 
-    def __init__(self, guest: Guest, asked: Get) -> None:
+    def __init__(self, guest: FeatureClient, asked: Get) -> None:
         self.guest, self.asked = guest, asked
         self._call: Call | None = None
         self._pieces: list[bytes] = []
@@ -92,9 +92,9 @@ class _SlowRead:
 
 
 class _Scene:
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw, self.client = guest, guest.draw, guest.client
-        self.keys = OwnKeys(guest, guest.name())
+        self.keys = KvModel(guest, guest.name())
         self.serial = 0
         self._revisions: list[int] = []  # at which something changed
         self._states: list[_Rows] = []  # what there was from then on

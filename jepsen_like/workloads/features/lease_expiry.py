@@ -15,7 +15,7 @@ import msgspec
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 
-from .base import Guest
+from .base import FeatureClient
 
 __all__ = ["play_endings"]
 
@@ -37,13 +37,13 @@ class _Lease(msgspec.Struct):
     gone: bool = False
 
 
-async def play_endings(guest: Guest) -> None:
+async def play_endings(guest: FeatureClient) -> None:
     """One scene."""
     name = guest.name()
     await guest.together(*(partial(_live, guest, name, number) for number in range(_LEASES)))
 
 
-async def _live(guest: Guest, name: str, number: int) -> None:
+async def _live(guest: FeatureClient, name: str, number: int) -> None:
     """The life of one lease, from its grant on."""
     await guest.clock.sleep(number * _APART_SECONDS)
     granted = await guest.ask("grant", partial(guest.client.lease_grant, _TTL), value=_TTL)
@@ -60,7 +60,7 @@ async def _live(guest: Guest, name: str, number: int) -> None:
         await _end_and_use(guest, lease)
 
 
-async def _renew(guest: Guest, lease: _Lease) -> bool:
+async def _renew(guest: FeatureClient, lease: _Lease) -> bool:
     """Whether it goes on."""
     asked = guest.now
     ttl = await guest.ask("renew", partial(guest.client.lease_keep_alive_once, lease.id), value=lease.id)
@@ -72,7 +72,7 @@ async def _renew(guest: Guest, lease: _Lease) -> bool:
     return ttl > 0
 
 
-async def _look(guest: Guest, lease: _Lease) -> None:
+async def _look(guest: FeatureClient, lease: _Lease) -> None:
     """The key is there if that was promised, and nothing brings back what is gone."""
     if lease.gone:
         await _renew(guest, lease)
@@ -82,7 +82,7 @@ async def _look(guest: Guest, lease: _Lease) -> None:
         guest.same(f"how many keys lease {lease.id} has, which was renewed", found.count, 1)
 
 
-async def _end_and_use(guest: Guest, lease: _Lease) -> None:
+async def _end_and_use(guest: FeatureClient, lease: _Lease) -> None:
     """Revoke a lease while somebody renews it and puts another key on it: nothing of it stays."""
     late = lease.key + b"/late"
 

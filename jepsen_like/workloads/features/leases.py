@@ -19,8 +19,8 @@ from tercet.net.client.rpc import Compare, Delete, Get, Put
 from tercet.net.client.rpc.lease import KeepAlive
 from tercet.net.client.rpc.values import PutResult
 
-from .base import Doubt, Guest
-from .kv_model import OwnKeys
+from .base import FeatureClient, Indeterminate
+from .kv_model import KvModel
 from .lease_expiry import play_endings
 
 __all__ = ["play_leases"]
@@ -42,11 +42,11 @@ class _Lease(msgspec.Struct):
     seen: list[tuple[int, int, int, float]] = []  # member, term, seconds left, when it was asked
 
 
-async def play_leases(guest: Guest) -> None:
+async def play_leases(guest: FeatureClient) -> None:
     """One scene."""
     if guest.leaping:
         guest.judged += 1  # clocks that leap end any lease at any time: there is nothing to know
-        raise Doubt("clocks leap")
+        raise Indeterminate("clocks leap")
     if guest.draw.random() < _ENDINGS:
         await play_endings(guest)
         return
@@ -68,9 +68,9 @@ async def play_leases(guest: Guest) -> None:
 
 
 class _Scene:
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw, self.client = guest, guest.draw, guest.client
-        self.keys = OwnKeys(guest, guest.name())
+        self.keys = KvModel(guest, guest.name())
         self.leases: dict[int, _Lease] = {}
         self.gone: list[int] = []  # that were revoked
         self.serial = 0
@@ -194,7 +194,7 @@ class _Scene:
         lease = lease or self.draw.choice(list(self.leases.values()))
         await self.guest.ask("revoke", partial(self.client.lease_revoke, lease.id), value=lease.id)
         if not await self._end(lease, self.client.request_timeout):
-            raise Doubt("no event in time")
+            raise Indeterminate("no event in time")
         call = partial(self.client.lease_revoke, lease.id)
         await self.guest.refused("revoke", call, rpc_errors.LEASE_NOT_FOUND, value=lease.id)
 
@@ -227,7 +227,7 @@ class _Scene:
             "renew", partial(self.client.lease_keep_alive_once, lease.id), value=lease.id
         )
         if not ttl and self.guest.now > lives:
-            raise Doubt("it was too late")
+            raise Indeterminate("it was too late")
         self.guest.same("the renewed TTL", ttl, lease.ttl)
         self._trust(lease, asked)
 
@@ -280,12 +280,12 @@ class _Scene:
             found = await self.keys.read()
             if keeper.lost.is_set() or guest.clock.monotonic() >= keeper.alive_until:
                 guest.must(not guest.last, "a lease was lost though nothing is broken")
-                raise Doubt("the lease was lost")
+                raise Indeterminate("the lease was lost")
             self.keys.compare(found)
         lives = guest.now + keeper.alive_until - guest.clock.monotonic()
         if not await self._end(lease, _SHORT + _LATE_SECONDS * guest.patience):
             guest.must(not guest.last, f"keys outlived their lease of {_SHORT} s by {_LATE_SECONDS:g} s")
-            raise Doubt("nobody ended it in time")
+            raise Indeterminate("nobody ended it in time")
         guest.must(guest.now >= lives, f"a lease ended {lives - guest.now:.3f} s early")
         await self.stay_alive()
         await self.keys.look()

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from tercet.core.errors import Rejected
 from tercet.core.statemachine.declare import StateMachine, command, query
 
-__all__ = ["Account", "Everything", "Ledger"]
+__all__ = ["Account", "Ledger", "LedgerState"]
 
 
 @dataclass
@@ -22,7 +22,7 @@ class Account:
 
 
 @dataclass
-class Everything:
+class LedgerState:
     """The whole state; dicts as lists, since their order counts."""
 
     scene: int
@@ -138,9 +138,9 @@ class Ledger(StateMachine):
         return None if account is None else account.balance
 
     @query
-    def everything(self) -> Everything:
+    def everything(self) -> LedgerState:
         """The whole state."""
-        return Everything(
+        return LedgerState(
             self.scene,
             self.total,
             list(self.accounts.items()),

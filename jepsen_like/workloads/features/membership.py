@@ -16,19 +16,19 @@ from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.values import Member
 from tercet.sim.faults.operator import LOGIN
 
 from ..clients.gateway import by_gateway
-from .base import Guest
+from .base import FeatureClient
 
 __all__ = ["play_members"]
 
 _LOOKS: Final = (2, 6)
 
 
-async def play_members(guest: Guest) -> None:
+async def play_members(guest: FeatureClient) -> None:
     """One scene."""
     for _ in range(guest.draw.randrange(*_LOOKS)):
         await _look_who_leads(guest)
@@ -36,7 +36,7 @@ async def play_members(guest: Guest) -> None:
         await _Roll(guest).add_and_remove()
 
 
-async def _look_who_leads(guest: Guest) -> None:
+async def _look_who_leads(guest: FeatureClient) -> None:
     """A term has one leader, whoever is asked, and no member goes back to an older term."""
     leaders: dict[int, int] = guest.recorder.shared.setdefault("g/members/leaders", {})
     terms: dict[int, int] = guest.recorder.shared.setdefault("g/members/terms", {})
@@ -50,7 +50,7 @@ async def _look_who_leads(guest: Guest) -> None:
         guest.same(f"who leads term {term}, as {member:x} says", f"{status.leader:x}", f"{leader:x}")
 
 
-def _one_member(guest: Guest) -> Client:
+def _one_member(guest: FeatureClient) -> RpcClient:
     """Any of them, by either way."""
     number = guest.draw.randrange(len(guest.setting.endpoints))
     setting = guest.setting if guest.draw.random() < 0.5 else by_gateway(guest.setting)
@@ -60,7 +60,7 @@ def _one_member(guest: Guest) -> Client:
 class _Roll:
     """The list as it must be, and the calls that change it."""
 
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw = guest, guest.draw
         self.members: list[Member] = []
 

@@ -12,10 +12,10 @@ from functools import partial
 from typing import Final
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.sim.faults.operator import LOGIN
 
-from .base import Doubt, Guest
+from .base import FeatureClient, Indeterminate
 
 __all__ = ["play_monotonic_reads"]
 
@@ -26,7 +26,7 @@ _FAILURES_MAX: Final = 10  # failed reads in one iteration
 _CALL_SECONDS: Final = 1.0
 
 
-async def play_monotonic_reads(guest: Guest) -> None:
+async def play_monotonic_reads(guest: FeatureClient) -> None:
     """Run one iteration on all members concurrently."""
 
     async def check(member: int) -> None:
@@ -40,7 +40,7 @@ async def play_monotonic_reads(guest: Guest) -> None:
 class _Session:
     """The requests to one endpoint, and the highest revisions in its responses."""
 
-    def __init__(self, guest: Guest, client: Client) -> None:
+    def __init__(self, guest: FeatureClient, client: RpcClient) -> None:
         self._guest, self._client = guest, client
         self._key = guest.name().encode()
         self._highest: dict[int, int] = {}  # by member ID: a replacement may take over the endpoint
@@ -50,20 +50,21 @@ class _Session:
         """Write until ``read`` has ended."""
         guest, client = self._guest, self._client
         while not self._done:
-            with suppress(Doubt):
+            with suppress(Indeterminate):
                 put = await guest.answer("put", partial(client.put, self._key, b"v"), client=client)
                 if not isinstance(put, RpcError):
                     self._record(put.header.member_id, put.header.revision)
             await guest.clock.sleep(guest.draw.randint(1, _WRITE_PAUSE_MS) / 1000)
 
     async def read(self) -> None:
-        """Read repeatedly. Raises ``Wrong`` for a stale read and ``Doubt`` after too many failures."""
+        """Read repeatedly. Raises ``Anomaly`` for a stale read and ``Indeterminate`` after too many
+        failures."""
         guest, failures = self._guest, 0
         try:
             for _ in range(_READS):
                 try:
                     await self._read_once()
-                except Doubt:
+                except Indeterminate:
                     failures += 1
                     if failures == _FAILURES_MAX or guest.setting.stop.is_set():
                         raise

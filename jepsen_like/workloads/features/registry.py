@@ -39,11 +39,11 @@ from .v2.ttl import play_ttls
 from .watchers import play_watchers
 
 if TYPE_CHECKING:
-    from tercet.sim.run import Setting
+    from tercet.sim.run import ClientContext
 
 __all__ = [
     "GUESTS",
-    "Invitation",
+    "FeatureSpec",
     "draw_guests",
     "faults_for",
     "guests_named",
@@ -54,7 +54,7 @@ __all__ = [
 ]
 
 
-class Invitation(msgspec.Struct, frozen=True):
+class FeatureSpec(msgspec.Struct, frozen=True):
     """One kind of guest.
 
     ``pause_ms``: the longest pause between two scenes; longer for those that ask much. ``clients``: on so
@@ -79,11 +79,11 @@ class Invitation(msgspec.Struct, frozen=True):
     drawn: bool = True
 
 
-GUESTS: Final[Mapping[str, Invitation]] = MappingProxyType(
+GUESTS: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
     {
-        "api-2": Invitation(play_tree, 2000, options={"enable_v2": True}, by_gateway=False),
-        "contests": Invitation(play_contests, 400, clients=3),
-        "hearsay": Invitation(
+        "api-2": FeatureSpec(play_tree, 2000, options={"enable_v2": True}, by_gateway=False),
+        "contests": FeatureSpec(play_contests, 400, clients=3),
+        "hearsay": FeatureSpec(
             play_hearsay,
             500,
             fault="distance",
@@ -91,15 +91,15 @@ GUESTS: Final[Mapping[str, Invitation]] = MappingProxyType(
             by_gateway=False,
             sizes={"net.node.read_index.ROUNDS_IN_FLIGHT": (1, 1, 2)},
         ),
-        "leases": Invitation(play_leases, 500),
-        "library": Invitation(play_library, 1500),
-        "machines": Invitation(play_machines, 1500, options={"machines": (definition_of(Ledger),)}),
-        "members": Invitation(play_members, 800, options={"strict_reconfig_check": False}, by_gateway=False),
-        "monotonic-reads": Invitation(play_monotonic_reads, 20),
-        "past": Invitation(play_past, 500, options={"auto_compaction_retention": RETENTION_SECONDS}),
-        "permissions": Invitation(play_permissions, 2000, fault="auth", by_gateway=False),
-        "queues": Invitation(play_queues, 800, clients=2),
-        "readers": Invitation(
+        "leases": FeatureSpec(play_leases, 500),
+        "library": FeatureSpec(play_library, 1500),
+        "machines": FeatureSpec(play_machines, 1500, options={"machines": (definition_of(Ledger),)}),
+        "members": FeatureSpec(play_members, 800, options={"strict_reconfig_check": False}, by_gateway=False),
+        "monotonic-reads": FeatureSpec(play_monotonic_reads, 20),
+        "past": FeatureSpec(play_past, 500, options={"auto_compaction_retention": RETENTION_SECONDS}),
+        "permissions": FeatureSpec(play_permissions, 2000, fault="auth", by_gateway=False),
+        "queues": FeatureSpec(play_queues, 800, clients=2),
+        "readers": FeatureSpec(
             play_readers,
             2500,
             by_gateway=False,
@@ -115,8 +115,8 @@ GUESTS: Final[Mapping[str, Invitation]] = MappingProxyType(
                 "net.client.rpc.framing.STREAM_WINDOW": (300,),
             },
         ),
-        "rush": Invitation(play_rush, 5, clients=4, drawn=False),
-        "signed-tokens": Invitation(
+        "rush": FeatureSpec(play_rush, 5, clients=4, drawn=False),
+        "signed-tokens": FeatureSpec(
             play_tokens,
             500,
             fault="auth",
@@ -124,11 +124,11 @@ GUESTS: Final[Mapping[str, Invitation]] = MappingProxyType(
             dated=True,
             options={"auth_token": SIGNED_TOKENS},
         ),
-        "tokens": Invitation(
+        "tokens": FeatureSpec(
             play_tokens, 500, fault="auth", by_gateway=False, options={"auth_token_ttl": LIFE_SECONDS}
         ),
-        "ttls": Invitation(play_ttls, 100, options={"enable_v2": True}, by_gateway=False, dated=True),
-        "upgrades": Invitation(
+        "ttls": FeatureSpec(play_ttls, 100, options={"enable_v2": True}, by_gateway=False, dated=True),
+        "upgrades": FeatureSpec(
             play_upgrades,
             50,
             clients=3,
@@ -136,7 +136,7 @@ GUESTS: Final[Mapping[str, Invitation]] = MappingProxyType(
             options={"machines": (definition_of(Tally),)},
             upgrade={"machines": (definition_of(TallyNext),)},
         ),
-        "watchers": Invitation(
+        "watchers": FeatureSpec(
             play_watchers,
             500,
             options={"watch_progress_notify_interval": 1.0},
@@ -215,7 +215,7 @@ def upgrade_for(guests: Iterable[str], options: Mapping[str, Any]) -> dict[str, 
     return found
 
 
-async def receive_guests(guests: Sequence[str], recorder: Recorder, setting: Setting) -> None:
+async def receive_guests(guests: Sequence[str], recorder: Recorder, setting: ClientContext) -> None:
     """Be all guests that live on this client's machine, until ``setting.stop`` and a few seconds longer."""
     async with trio.open_nursery() as nursery:
         for place, name in enumerate(guests):

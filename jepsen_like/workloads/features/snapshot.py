@@ -12,7 +12,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.values import KeyValue
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc import Client
+    from tercet.net.client.rpc import RpcClient
 
 __all__ = ["save_keys"]
 
@@ -20,7 +20,7 @@ _PATH: Final = "/etcdserverpb.Maintenance/Snapshot"
 _HASH_BYTES: Final = 32
 
 
-async def save_keys(client: Client, prefix: bytes) -> tuple[int, tuple[KeyValue, ...]]:
+async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyValue, ...]]:
     """Take a snapshot; its newest revision, and the keys in it that begin so, sorted.
 
     Raises:

@@ -11,12 +11,12 @@ from functools import partial
 from typing import Final
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.rpc import Client, Get
+from tercet.net.client.rpc import Get, RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import GetResult
 from tercet.sim.faults.operator import LOGIN
 
-from .base import Guest
+from .base import FeatureClient
 
 __all__ = ["play_hearsay"]
 
@@ -26,7 +26,7 @@ _PAUSE_MS: Final = 200
 _CALL_SECONDS: Final = 2.0
 
 
-async def play_hearsay(guest: Guest) -> None:
+async def play_hearsay(guest: FeatureClient) -> None:
     """One scene."""
     count = len(guest.setting.endpoints)
     here, there = guest.draw.sample(range(count), 2) if count > 1 else (0, 0)
@@ -34,14 +34,14 @@ async def play_hearsay(guest: Guest) -> None:
         await _News(guest, writer, asker).spread()
 
 
-def _at(guest: Guest, member: int) -> Client:
+def _at(guest: FeatureClient, member: int) -> RpcClient:
     return guest.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN)
 
 
 class _News:
     """One key, and the newest revision of it that anybody was told."""
 
-    def __init__(self, guest: Guest, writer: Client, asker: Client) -> None:
+    def __init__(self, guest: FeatureClient, writer: RpcClient, asker: RpcClient) -> None:
         self.guest, self.writer, self.asker = guest, writer, asker
         self.key = guest.name().encode()
         self.told = 0

@@ -1,6 +1,6 @@
 """A state machine of users whose next version comes into force while it is called, on every member at once.
 
-Members are started anew one after the other, with the next version of the class (``Invitation.upgrade``).
+Members are started anew one after the other, with the next version of the class (``FeatureSpec.upgrade``).
 Until the last of them has it the old method counts, from then on the new one: never the old one again, and
 nobody is told what one version has counted by the other. The calls come all the time, by way of every
 member, so that some are under way when the version changes.
@@ -17,7 +17,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.statemachine.declare import StateMachine, command, query
 from tercet.net.client.state_machines import call_machine
 
-from .base import Doubt, Guest
+from .base import FeatureClient, Indeterminate
 
 __all__ = ["Tally", "TallyNext", "play_upgrades"]
 
@@ -77,7 +77,7 @@ class _Known(msgspec.Struct):
     lowest: int = 0
 
 
-async def play_upgrades(guest: Guest) -> None:
+async def play_upgrades(guest: FeatureClient) -> None:
     """Call one member again and again, and look what all calls have come to."""
     known: _Known = guest.recorder.shared.setdefault("g/upgrades", _Known())
     for _ in range(guest.draw.randrange(*_CALLS)):
@@ -90,12 +90,12 @@ async def play_upgrades(guest: Guest) -> None:
     guest.must(old >= highest and -new <= lowest, f"counted: {old} and {new}, told: {highest} and {lowest}")
 
 
-async def _add(guest: Guest, known: _Known) -> None:
+async def _add(guest: FeatureClient, known: _Known) -> None:
     highest, lowest = known.highest, known.lowest
     answer = await guest.answer("add", partial(call_machine, guest.client, Tally.add, (), {}))
     if isinstance(answer, RpcError):
         guest.must(not guest.last, f"a call is refused: {answer}")
-        raise Doubt(str(answer))  # some member has not said yet what it has
+        raise Indeterminate(str(answer))  # some member has not said yet what it has
     later = answer < lowest or (not lowest and answer > highest)
     guest.must(later, f"a call is number {answer}, after {highest} and {lowest} had been told")
     known.highest, known.lowest = max(known.highest, answer), min(known.lowest, answer)

@@ -11,8 +11,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.statemachine.declare import Method
 from tercet.net.client.state_machines import call_machine
 
-from .base import Guest
-from .ledger import Everything, Ledger
+from .base import FeatureClient
+from .ledger import Ledger, LedgerState
 
 __all__ = ["play_machines"]
 
@@ -21,7 +21,7 @@ _TOGETHER: Final = (3, 9)
 _NAMES: Final = ("ann", "bob", "cy", "ößi", "")
 
 
-async def play_machines(guest: Guest) -> None:
+async def play_machines(guest: FeatureClient) -> None:
     """One scene."""
     both = _Both(guest)
     await both.call(Ledger.begin, both.scene)
@@ -34,7 +34,7 @@ async def play_machines(guest: Guest) -> None:
 class _Both:
     """The cluster's machine, and one of our own."""
 
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw = guest, guest.draw
         self.scene = guest.recorder.time(guest.setting.now())
         self.own = Ledger()
@@ -102,10 +102,10 @@ class _Both:
             Ledger.pay.function(self.own, self.scene, name, 1)
         self.guest.same("the state", found, self.own.everything())
 
-    async def everything(self) -> Everything:
+    async def everything(self) -> LedgerState:
         """The state as the cluster says it is."""
         call = partial(call_machine, self.guest.client, Ledger.everything, (), {})
-        found: Everything = await self.guest.ask("everything", call)
+        found: LedgerState = await self.guest.ask("everything", call)
         return found
 
     async def compare(self) -> None:

@@ -16,8 +16,8 @@ from tercet.net.client.rpc import Compacted, Event, Put, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.watch import Watch
 
-from .base import Doubt, Guest
-from .kv_model import OwnKeys
+from .base import FeatureClient, Indeterminate
+from .kv_model import KvModel
 
 __all__ = ["play_watchers"]
 
@@ -40,7 +40,7 @@ class _Ear(msgspec.Struct):
     told: list[Event] = []
 
 
-async def play_watchers(guest: Guest) -> None:
+async def play_watchers(guest: FeatureClient) -> None:
     """One scene."""
     scene = _Scene(guest)
     try:
@@ -65,9 +65,9 @@ async def play_watchers(guest: Guest) -> None:
 
 
 class _Scene:
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw, self.client = guest, guest.draw, guest.client
-        self.keys = OwnKeys(guest, guest.name())
+        self.keys = KvModel(guest, guest.name())
         self.ears: list[_Ear] = []
         self.serial = 0
 
@@ -126,10 +126,10 @@ class _Scene:
             try:
                 await watch.__aenter__()
             except (Compacted, WatchCancelled) as error:
-                raise Doubt(str(error)) from None
+                raise Indeterminate(str(error)) from None
         if scope.cancelled_caught:
             await watch.__aexit__()
-            raise Doubt("no watch in time")
+            raise Indeterminate("no watch in time")
         self.guest.tell("watch", key=f"{start.decode()}..{end.decode()}", value=watch.next_revision)
         self.ears.append(_Ear(watch, start, end or start + b"\0", watch.next_revision))
 
@@ -151,12 +151,12 @@ class _Scene:
                     try:
                         ear.told += (await ear.watch.receive()).events
                     except (Compacted, WatchCancelled) as error:
-                        raise Doubt(str(error)) from None
+                        raise Indeterminate(str(error)) from None
                 if silence.cancelled_caught:
                     await ear.watch.request_progress()
         if scope.cancelled_caught:
             self.guest.must(not self.guest.last, f"a watch from {ear.start!r} to {ear.end!r} is silent")
-            raise Doubt("the watch was not told everything in time")
+            raise Indeterminate("the watch was not told everything in time")
         told = [
             (event.kv.mod_revision, event.kv.key, event.kv if event.kind == "put" else None)
             for event in ear.told

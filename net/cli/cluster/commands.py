@@ -23,10 +23,10 @@ from tercet.net.command_hints import command
 from tercet.net.real.bind_errors import holder
 from tercet.net.startup.state_machine_loader import find_machines
 
-from .control_socket import NobodyThere, serve
+from .control_socket import LauncherNotRunning, serve
 from .control_socket import command as ask_launcher
 from .launcher import Launcher
-from .layout import HOST, Plan, browser_flags, lay_out, plan_of, read_members
+from .layout import HOST, ClusterLayout, browser_flags, lay_out, plan_of, read_members
 
 __all__ = ["cluster"]
 
@@ -73,7 +73,7 @@ def _greeting(launcher: Launcher, data_dir: Path, picture: str) -> str:
     )
 
 
-def _occupied(plans: Sequence[Plan]) -> list[int]:
+def _occupied(plans: Sequence[ClusterLayout]) -> list[int]:
     """The ports among the plans' that somebody listens on."""
     taken = []
     for port in (port for plan in plans for port in plan.ports):
@@ -86,7 +86,9 @@ def _occupied(plans: Sequence[Plan]) -> list[int]:
     return taken
 
 
-def _plans(context: click.Context, data_dir: Path, wanted: list[Plan]) -> tuple[list[Plan], list[Plan]]:
+def _plans(
+    context: click.Context, data_dir: Path, wanted: list[ClusterLayout]
+) -> tuple[list[ClusterLayout], list[ClusterLayout]]:
     """The members that the data names, or those that are wanted where there is none; and vacant places."""
     try:
         known = read_members(data_dir)
@@ -112,7 +114,7 @@ def _plans(context: click.Context, data_dir: Path, wanted: list[Plan]) -> tuple[
     return plans, [plan for plan in wanted if not taken & {plan.name, *plan.ports}]
 
 
-def _check_ports(plans: Sequence[Plan]) -> None:
+def _check_ports(plans: Sequence[ClusterLayout]) -> None:
     if max(max(plan.ports) for plan in plans) > 65535:
         raise click.ClickException("these ports do not exist; choose a lower --port or --port-step")
     taken = _occupied(plans)
@@ -188,7 +190,7 @@ def _tell(context: click.Context, action: str, name: str, data_dir: Path | None,
     folder: Path = data_dir or context.obj
     try:
         sys.exit(ask_launcher(folder, action, name, click.echo, user))
-    except (NobodyThere, FileNotFoundError):
+    except (LauncherNotRunning, FileNotFoundError):
         raise click.ClickException(
             f"no cluster runs in {folder.absolute()}. Start it with 'tercet cluster', or name the folder of "
             f"the one that runs with --data-dir: its greeting says where the data is"

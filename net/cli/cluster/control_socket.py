@@ -17,15 +17,15 @@ from typing import Final
 
 import trio
 
-from .launcher import Launcher, Refused
+from .launcher import Launcher, LauncherError
 
-__all__ = ["NobodyThere", "command", "serve"]
+__all__ = ["LauncherNotRunning", "command", "serve"]
 
 _NAME: Final = "control"
 _REQUEST_BYTES_MAX: Final = 4096
 
 
-class NobodyThere(Exception):
+class LauncherNotRunning(Exception):
     """No launcher serves this folder."""
 
 
@@ -76,7 +76,7 @@ async def _answer(launcher: Launcher, stream: trio.SocketStream) -> None:
                 user = str(request.get("user", ""))
                 await launcher.do(str(request["do"]), str(request["name"]), tell, user)
                 status = 0
-            except (Refused, ValueError, KeyError, RecursionError, trio.BrokenResourceError) as refused:
+            except (LauncherError, ValueError, KeyError, RecursionError, trio.BrokenResourceError) as refused:
                 tell(str(refused))
             await send.send({"status": status})
 
@@ -88,7 +88,7 @@ async def _answer(launcher: Launcher, stream: trio.SocketStream) -> None:
 
 
 def command(data_dir: Path, action: str, name: str, say: Callable[[str], None], user: str = "") -> int:
-    """Have the launcher of a folder do something; the exit status. Raises ``NobodyThere``.
+    """Have the launcher of a folder do something; the exit status. Raises ``LauncherNotRunning``.
 
     ``user`` is NAME:PASSWORD of who may change the members, or "" while authentication is off.
     """
@@ -97,7 +97,7 @@ def command(data_dir: Path, action: str, name: str, say: Callable[[str], None], 
             with _address(data_dir) as address:
                 connection.connect(address)
         except OSError:
-            raise NobodyThere from None
+            raise LauncherNotRunning from None
         connection.sendall(json.dumps({"do": action, "name": name, "user": user}).encode())
         for line in connection.makefile():
             answer = json.loads(line)

@@ -17,11 +17,11 @@ import trio
 
 from tercet.core.rpc_errors import AUTH_NOT_ENABLED, PERMISSION_DENIED, USER_EMPTY
 
-from .layout import Plan, command_line
+from .layout import ClusterLayout, command_line
 from .member_process import Json, MemberProcess, ask
 from .messages import ending, outlook
 
-__all__ = ["Launcher", "Refused"]
+__all__ = ["Launcher", "LauncherError"]
 
 READY_SECONDS: Final = 20.0
 POLL_SECONDS: Final = 0.1
@@ -35,7 +35,7 @@ _ROOT_ONLY: Final = (USER_EMPTY.message, PERMISSION_DENIED.message)
 Tell = Callable[[str], None]
 
 
-class Refused(Exception):
+class LauncherError(Exception):
     """What was asked for cannot be done; the text says why, and what can."""
 
 
@@ -52,8 +52,8 @@ class Launcher:
 
     def __init__(
         self,
-        plans: Iterable[Plan],
-        vacant: Iterable[Plan],
+        plans: Iterable[ClusterLayout],
+        vacant: Iterable[ClusterLayout],
         again: Callable[[str], str],
         say: Tell,
         flags: Iterable[str] = (),
@@ -164,7 +164,7 @@ class Launcher:
     # ---- one member
 
     async def do(self, action: str, name: str, tell: Tell, user: str = "") -> None:
-        """Kill, pause, start or replace a member; ``tell`` takes what comes of it. Raises ``Refused``.
+        """Kill, pause, start or replace a member; ``tell`` takes what comes of it. Raises ``LauncherError``.
 
         ``user`` is NAME:PASSWORD of who may change the members, or "" while authentication is off.
         """
@@ -175,7 +175,7 @@ class Launcher:
             self.members[name] = MemberProcess(self._vacant.pop(name))
         member = self.members.get(name)
         if member is None:
-            raise Refused(f"there is no member {name!r} here, only {', '.join(self.members)}")
+            raise LauncherError(f"there is no member {name!r} here, only {', '.join(self.members)}")
         actions: dict[str, Callable[[MemberProcess, Tell], Awaitable[None]]] = {
             "kill": self._kill, "pause": self._pause, "start": self._start,
             "replace": partial(self._replace, user=user),
@@ -205,13 +205,13 @@ class Launcher:
     async def _start(self, member: MemberProcess, tell: Tell) -> None:
         name = member.plan.name
         if member.runs():
-            raise Refused(f"{name} runs already")
+            raise LauncherError(f"{name} runs already")
         if member.paused:
             member.signal(signal.SIGCONT)
         elif member.plan.has_data:
             member.start([*command_line(member.plan, self._urls()), *self._flags])
         else:
-            raise Refused(self._lost(member))
+            raise LauncherError(self._lost(member))
         while member.runs():
             # Not the status: a restarted member may hold that request until there is a quorum again.
             if "error" in await ask(member.plan.client_url, "/version", method="GET"):
@@ -225,7 +225,7 @@ class Launcher:
         name, plan = member.plan.name, member.plan
         listed = await self._list()
         if listed is None:
-            raise Refused("nobody answers who could remove a member: start one first")
+            raise LauncherError("nobody answers who could remove a member: start one first")
         change = partial(self._change, member, tell, await self._login(user))
         known = next((row for row in listed if row.get("name") == name), None)
         if known is not None:
@@ -246,7 +246,7 @@ class Launcher:
     def _require_process(self, member: MemberProcess) -> None:
         if not member.has_process():
             name = member.plan.name
-            raise Refused(f"{name} does not run; start it: {self._again(f'start {name}')}")
+            raise LauncherError(f"{name} does not run; start it: {self._again(f'start {name}')}")
 
     async def _both(self, text: str, tell: Tell) -> None:
         """Tell the terminal that asked, and the launcher's own."""
@@ -283,7 +283,7 @@ class Launcher:
             if "token" in answer or answer.get("message") == AUTH_NOT_ENABLED.message:
                 return str(answer.get("token", ""))
             if "message" in answer:
-                raise Refused(f"{name} cannot log in: {answer['message']}")
+                raise LauncherError(f"{name} cannot log in: {answer['message']}")
         return ""
 
     async def _change(self, changed: MemberProcess, tell: Tell, token: str, path: str, body: Json) -> Json:
@@ -299,12 +299,14 @@ class Launcher:
                 reason = answer.get("message") or answer["error"]
                 if reason in _ROOT_ONLY:
                     again = self._again(f"replace {changed.plan.name} --user root")
-                    raise Refused(f"{reason}. Only a user with the role root may change members: {again}")
+                    raise LauncherError(
+                        f"{reason}. Only a user with the role root may change members: {again}"
+                    )
                 if reason != told:
                     told = reason
                     tell(f"waiting: {reason}")
             if trio.current_time() > late:
-                raise Refused(f"the cluster did not allow it within {CHANGE_SECONDS:.0f} s: {told}")
+                raise LauncherError(f"the cluster did not allow it within {CHANGE_SECONDS:.0f} s: {told}")
             await trio.sleep(POLL_SECONDS)
 
 

@@ -18,14 +18,14 @@ from tercet.net.address import read_url
 from tercet.net.real.world import RealDisk
 from tercet.net.world import Disk
 
-__all__ = ["HOST", "Plan", "browser_flags", "command_line", "lay_out", "plan_of", "read_members"]
+__all__ = ["HOST", "ClusterLayout", "browser_flags", "command_line", "lay_out", "plan_of", "read_members"]
 
 HOST: Final = "127.0.0.1"
 TOKEN: Final = "tercet-cluster"
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ClusterLayout:
     """One member: its name, folder and addresses."""
 
     name: str
@@ -46,7 +46,7 @@ class Plan:
 
 def lay_out(
     data_dir: Path, *, size: int = 3, first_client_port: int = 2379, step: int = 10_000
-) -> list[Plan]:
+) -> list[ClusterLayout]:
     """Lay out a new cluster.
 
     Args:
@@ -58,12 +58,12 @@ def lay_out(
     """
     ports = [first_client_port] + [first_client_port + step * (number + 1) for number in range(1, size)]
     return [
-        Plan(name, data_dir / name, f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}")
+        ClusterLayout(name, data_dir / name, f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}")
         for name, port in ((f"n{number}", port) for number, port in enumerate(ports, 1))
     ]
 
 
-def command_line(plan: Plan, members: Mapping[str, str], state: str = "new") -> list[str]:
+def command_line(plan: ClusterLayout, members: Mapping[str, str], state: str = "new") -> list[str]:
     """The flags of a member. ``members``: peer URLs by name, its own among them, as the cluster begins."""
     return [
         "--name", plan.name, "--data-dir", str(plan.data_dir),
@@ -75,7 +75,9 @@ def command_line(plan: Plan, members: Mapping[str, str], state: str = "new") -> 
     ]  # fmt: skip
 
 
-def browser_flags(plans: Iterable[Plan], origins: Collection[str], hosts: Iterable[str]) -> list[str]:
+def browser_flags(
+    plans: Iterable[ClusterLayout], origins: Collection[str], hosts: Iterable[str]
+) -> list[str]:
     """Return member flags that reject web pages, except the members' own and those of ``origins``.
 
     ``hosts`` are accepted in a Host header in addition to the loopback names. "*" allows all in both.
@@ -87,12 +89,12 @@ def browser_flags(plans: Iterable[Plan], origins: Collection[str], hosts: Iterab
     ]  # fmt: skip
 
 
-def plan_of(data_dir: Path, member: MemberView) -> Plan:
+def plan_of(data_dir: Path, member: MemberView) -> ClusterLayout:
     """Where a member is that the cluster knows by name."""
     peer_url = member.peer_urls[0]
     peer = read_url(peer_url)
     client_url = member.client_urls[0] if member.client_urls else f"http://{peer.host}:{peer.port - 1}"
-    return Plan(member.name, data_dir / member.name, client_url, peer_url)
+    return ClusterLayout(member.name, data_dir / member.name, client_url, peer_url)
 
 
 def read_members(data_dir: Path) -> Members | None:

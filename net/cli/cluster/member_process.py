@@ -15,7 +15,7 @@ from typing import IO, Any, Final, TypeAlias
 
 import trio
 
-from .layout import Plan
+from .layout import ClusterLayout
 
 __all__ = ["Json", "MemberProcess", "ask"]
 
@@ -28,7 +28,7 @@ _DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 class MemberProcess:
     """One member, running or not."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: ClusterLayout) -> None:
         self.plan = plan
         self.log_path = plan.data_dir / "log"
         self.paused = False

@@ -22,13 +22,13 @@ from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, RequestTi
 from tercet.net.client.rpc.framing import ClientFraming, Event, FramingError
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.response import Reply, framed
-from tercet.net.client.rpc.retry import RETRY_SECONDS, Attempts
+from tercet.net.client.rpc.retry import RETRY_SECONDS, RetryState
 
 from .calls import DEADLINE, NOWHERE, READS, check_size, login_failed, readable
 from .errors import Failure
 from .settings import Settings
 
-__all__ = ["Caller", "ask_once", "check_login"]
+__all__ = ["BlockingClient", "ask_once", "check_login"]
 
 RECEIVE_BYTES = 64 << 10
 #: What a socket can be asked to wait for; shorter would mean not to wait at all.
@@ -46,13 +46,13 @@ class _Late(Exception):
 def ask_once(
     settings: Settings, path: str, request: Any, answer: type[Answer], *, patient: bool = False
 ) -> Answer:
-    """One call on a connection of its own. ``patient``: see ``Caller.ask``.
+    """One call on a connection of its own. ``patient``: see ``BlockingClient.ask``.
 
     Raises:
         TercetError: It failed.
         Failure: The login was refused.
     """
-    with Caller(settings) as caller:
+    with BlockingClient(settings) as caller:
         return caller.ask(path, request, answer, patient=patient)
 
 
@@ -63,11 +63,11 @@ def check_login(settings: Settings) -> None:
         Failure: See above.
     """
     if settings.login is not None or not settings.endpoints:
-        with Caller(settings):
+        with BlockingClient(settings):
             pass
 
 
-class Caller:
+class BlockingClient:
     """A client for unary calls, one at a time; use as a context manager, which logs in.
 
     Args:
@@ -84,7 +84,7 @@ class Caller:
         self._line: _Line | None = None
         self._metadata: tuple[tuple[str, str], ...] = ()
 
-    def __enter__(self) -> Caller:
+    def __enter__(self) -> BlockingClient:
         try:
             self._log_in()
         except TercetError as error:
@@ -135,14 +135,14 @@ class Caller:
     def _call(self, path: str, request: Any, until: float, answered: float) -> bytes:
         """A call's answer; connected ``until`` then, and answered then, by the monotonic clock."""
         repeatable = path in READS or path.endswith("/Authenticate")
-        attempts = Attempts(path, request.SerializeToString(), repeatable)
+        attempts = RetryState(path, request.SerializeToString(), repeatable)
         try:
             return self._answer(attempts, until, answered)
         except _Late:
             self._leave()
             raise attempts.last or Unreachable(self._why_unreachable()) from None
 
-    def _answer(self, attempts: Attempts, until: float, answered: float) -> bytes:
+    def _answer(self, attempts: RetryState, until: float, answered: float) -> bytes:
         """Try until there is an answer, or an error that ends the call."""
         while True:
             line = self._connected(until)

@@ -15,7 +15,7 @@ from .errors import BAD_CONNECTION, Failure
 from .output import complain
 
 if TYPE_CHECKING:
-    from tercet.net.client.rpc.client import Client
+    from tercet.net.client.rpc.client import RpcClient
 
 __all__ = [
     "DEADLINE",
@@ -134,7 +134,7 @@ def _warn(text: str, wall: Callable[[], float]) -> None:
 
 
 async def ask(
-    client: Client, path: str, request: Any, answer: type[Answer], *, timeout: float | None = None
+    client: RpcClient, path: str, request: Any, answer: type[Answer], *, timeout: float | None = None
 ) -> Answer:
     """Make one call and read its answer. Raises ``TercetError``.
 

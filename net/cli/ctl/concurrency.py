@@ -14,16 +14,16 @@ from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.lease import LeaseLost
 from tercet.net.client.recipes.ownership import OwnedKey, confirm_key, guard_key
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KeepAlive, trusted_until
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.tasks import beside
 
 from .calls import ask
 from .errors import ERROR, Failure
-from .raw_watch import AnswerWatch
+from .raw_watch import RawWatch
 
-__all__ = ["Contender", "Session", "first_key", "session"]
+__all__ = ["Mutex", "Session", "first_key", "session"]
 
 RANGE: Final = "/etcdserverpb.KV/Range"
 TXN: Final = "/etcdserverpb.KV/Txn"
@@ -32,7 +32,7 @@ TXN: Final = "/etcdserverpb.KV/Txn"
 class Session:
     """A lease that is kept alive; its keys go with it."""
 
-    def __init__(self, client: Client, lease: int, ttl: int, alive: KeepAlive) -> None:
+    def __init__(self, client: RpcClient, lease: int, ttl: int, alive: KeepAlive) -> None:
         self.client = client
         self.lease = lease
         self.ttl = ttl
@@ -40,7 +40,7 @@ class Session:
 
 
 @asynccontextmanager
-async def session(client: Client, ttl: int) -> AsyncIterator[Session]:
+async def session(client: RpcClient, ttl: int) -> AsyncIterator[Session]:
     """Grant a lease of ``ttl`` seconds, and keep it alive in the body."""
     asked_at = client.world.clock.monotonic()
     lease = await client.lease_grant(ttl)
@@ -48,7 +48,7 @@ async def session(client: Client, ttl: int) -> AsyncIterator[Session]:
         yield Session(client, lease.id, lease.ttl, alive)
 
 
-async def first_key(client: Client, prefix: bytes) -> rpc.RangeResponse:
+async def first_key(client: RpcClient, prefix: bytes) -> rpc.RangeResponse:
     """Who is first below a prefix: a range's answer with the oldest key, or none."""
     request = rpc.RangeRequest(
         key=prefix,
@@ -60,7 +60,7 @@ async def first_key(client: Client, prefix: bytes) -> rpc.RangeResponse:
     return await ask(client, RANGE, request, rpc.RangeResponse)
 
 
-class Contender:
+class Mutex:
     """One key below a prefix. ``header`` is that of the answer that made it the first."""
 
     def __init__(self, owner: Session, name: bytes) -> None:
@@ -148,9 +148,9 @@ class Contender:
         await ask(self._session.client, TXN, request, rpc.TxnResponse)
 
 
-async def _deleted(client: Client, key: bytes, revision: int) -> None:
+async def _deleted(client: RpcClient, key: bytes, revision: int) -> None:
     """Wait until ``key``, seen at ``revision``, is deleted."""
-    watched = AnswerWatch(client, rpc.WatchCreateRequest(key=key, start_revision=revision))
+    watched = RawWatch(client, rpc.WatchCreateRequest(key=key, start_revision=revision))
     try:
         while True:
             answer = await watched.receive()

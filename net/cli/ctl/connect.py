@@ -1,4 +1,4 @@
-"""From settings to a client: the ports of this machine, and ``Client`` with the settings' credentials."""
+"""From settings to a client: the ports of this machine, and ``RpcClient`` with the settings' credentials."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.net.client.rpc.client import Client, open_client
-from tercet.net.client.rpc.connection import Patience
+from tercet.net.client.rpc.client import RpcClient, open_client
+from tercet.net.client.rpc.connection import KeepaliveParams
 from tercet.net.real.client_world import quiet_world
 from tercet.net.real.world import RealNetwork
 from tercet.net.world import World
@@ -27,7 +27,7 @@ def world() -> World:
 
 
 @asynccontextmanager
-async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIterator[Client]:
+async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIterator[RpcClient]:
     """A client that is logged in where there is a user, for commands that ``--command-timeout`` does not end.
 
     ``endpoints``: those instead of the settings' own.
@@ -41,7 +41,7 @@ async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIte
         request_timeout=max(settings.command_timeout, settings.dial_timeout, 0.0),
         tls=settings.tls,
         login=settings.login,
-        patience=Patience(
+        patience=KeepaliveParams(
             max(settings.dial_timeout, 1e-3),
             max(settings.keepalive_time, 1e-3),
             max(settings.keepalive_timeout, 1e-3),

@@ -9,16 +9,16 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.channel import Call
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 
-__all__ = ["AnswerWatch"]
+__all__ = ["RawWatch"]
 
 PATH = "/etcdserverpb.Watch/Watch"
 RETRY_SECONDS = 0.1
 _PROGRESS = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString()
 
 
-class AnswerWatch:
+class RawWatch:
     """One watch on a stream of its own. ``receive`` must be called by one task at a time.
 
     Args:
@@ -26,7 +26,7 @@ class AnswerWatch:
         create: What is watched; its ``start_revision`` moves on with what was received.
     """
 
-    def __init__(self, client: Client, create: rpc.WatchCreateRequest) -> None:
+    def __init__(self, client: RpcClient, create: rpc.WatchCreateRequest) -> None:
         self._client = client
         self._create = create
         self._call: Call | None = None

@@ -22,18 +22,18 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.console.fault_tolerance import outlook
 from tercet.net.tls.settings import ClientTls
 
-from .blocking_client import Caller
+from .blocking_client import BlockingClient
 from .calls import error_text, why_unreachable
 from .settings import Settings
 
-__all__ = ["Look", "Watcher", "picture", "top"]
+__all__ = ["ClusterStatus", "Watcher", "picture", "top"]
 
 PATIENCE_SECONDS = 1.0
 ONCE_PATIENCE_SECONDS = 5.0  # a script should not take a busy member, or an election, for a loss
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ClusterStatus:
     """The cluster at one moment; a member that does not answer has no status."""
 
     members: tuple[rpc.Member, ...]
@@ -61,12 +61,12 @@ class Watcher:
         self._members: tuple[rpc.Member, ...] = ()
         self._last = (0.0, 0)
 
-    def look(self) -> Look:
+    def look(self) -> ClusterStatus:
         """Ask everybody at once; who takes longer than the settings allow counts as silent."""
         trouble = ""
         known = tuple(url for member in self._members for url in member.clientURLs)
         try:
-            with Caller(self._settings, known or self._settings.endpoints) as caller:
+            with BlockingClient(self._settings, known or self._settings.endpoints) as caller:
                 path = "/etcdserverpb.Cluster/MemberList"
                 answer = caller.ask(path, rpc.MemberListRequest(), rpc.MemberListResponse)
             self._members = tuple(sorted(answer.members, key=lambda one: (not one.name, one.name)))
@@ -75,13 +75,13 @@ class Watcher:
         with ThreadPoolExecutor(max_workers=max(1, len(self._members))) as pool:
             found = zip(self._members, pool.map(self._ask, self._members), strict=True)
             states = {member.ID: state for member, state in found if state is not None}
-        return Look(self._members, states, self._rate(states), trouble if not states else "")
+        return ClusterStatus(self._members, states, self._rate(states), trouble if not states else "")
 
     def _ask(self, member: rpc.Member) -> rpc.StatusResponse | None:
         if not member.clientURLs:
             return None
         try:
-            with Caller(self._settings, tuple(member.clientURLs)) as caller:
+            with BlockingClient(self._settings, tuple(member.clientURLs)) as caller:
                 return caller.ask("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse)
         except TercetError:
             return None
@@ -94,7 +94,7 @@ class Watcher:
         return (revision - old) / (now - before) if old and revision >= old else None
 
 
-def picture(look: Look) -> Group:
+def picture(look: ClusterStatus) -> Group:
     """A look as a person wants it: what the cluster bears, then a row for each member."""
     if not look.members:
         return Group(Text(f"Nobody answers: {look.trouble}", "bold red"))

@@ -9,7 +9,7 @@ import msgspec
 from ..ctl.errors import Failure
 from ..ctl.output import write
 from ..ctl.passwords import ask_password
-from .client import Answer, Client, ClusterError, Request, key_path
+from .client import Client, ClusterError, Request, Response, key_path
 from .context import Context, credentials
 from .errors import plain
 
@@ -38,7 +38,7 @@ def _named(context: Context, what: str) -> tuple[Client, str]:
     return _client(context), context.arguments[0]
 
 
-def _ask(client: Client, method: str, path: str, body: Any = None) -> Answer:
+def _ask(client: Client, method: str, path: str, body: Any = None) -> Response:
     """Raises ``Failure`` with the server's reason."""
     try:
         answer = client.ask(Request(method, f"/v2/auth/{path}", json=body))

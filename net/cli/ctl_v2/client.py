@@ -24,7 +24,16 @@ from .errors import plain
 if TYPE_CHECKING:
     from tercet.net.tls.settings import ClientTls
 
-__all__ = ["Answer", "Client", "ClusterError", "NoEndpoints", "Request", "Unreachable", "key_path", "reason"]
+__all__ = [
+    "Client",
+    "ClusterError",
+    "NoEndpoints",
+    "Request",
+    "Response",
+    "Unreachable",
+    "key_path",
+    "reason",
+]
 
 FORM: Final = "application/x-www-form-urlencoded"
 JSON: Final = "application/json"
@@ -51,7 +60,7 @@ class NoEndpoints(ClusterError):
     """The members publish no client URLs."""
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """One answer, whole."""
 
     status: int
@@ -135,7 +144,7 @@ class Client:
             random.shuffle(found)
             self.endpoints = found
 
-    def ask(self, request: Request) -> Answer:
+    def ask(self, request: Request) -> Response:
         """The first answer that is none of a broken server.
 
         Raises:
@@ -167,7 +176,7 @@ class Client:
         text += "".join(f"; error #{number}: {text}\n" for number, text in enumerate(problems))
         raise (Unreachable if unreachable else ClusterError)(text, detail)
 
-    def get(self, url: str, seconds: float) -> Answer:
+    def get(self, url: str, seconds: float) -> Response:
         """Any page of a member. Raises ``OSError`` or ``HTTPException``."""
         parts = urlsplit(url)
         return self._fetch(parts, "GET", parts.path, None, {}, seconds)
@@ -177,7 +186,7 @@ class Client:
             return f"client: endpoint {endpoint} exceeded header timeout"
         return reason(problem, endpoint)
 
-    def _ask_one(self, endpoint: str, request: Request, seconds: float | None) -> Answer:
+    def _ask_one(self, endpoint: str, request: Request, seconds: float | None) -> Response:
         parts, target, body = urlsplit(endpoint), request.target, request.body
         if self._debug:
             data = f" -d {quoted(body)}" if body is not None else ""
@@ -200,7 +209,7 @@ class Client:
         body: bytes | None,
         headers: dict[str, str],
         seconds: float | None,
-    ) -> Answer:
+    ) -> Response:
         for _ in range(REDIRECTS_MAX):
             connection = self._connection(parts, seconds)
             try:
@@ -211,7 +220,7 @@ class Client:
                 connection.close()
             location = answer.headers.get("Location")
             if answer.status // 100 != 3 or not location:
-                return Answer(answer.status, int(answer.headers.get("X-Etcd-Index") or 0), data)
+                return Response(answer.status, int(answer.headers.get("X-Etcd-Index") or 0), data)
             parts = urlsplit(urljoin(f"{parts.scheme}://{parts.netloc}{target}", location))
             target = parts.path + (f"?{parts.query}" if parts.query else "")
         raise http.client.HTTPException("client: too many redirects")

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from ..ctl.output import write
-from .client import Answer, Client, ClusterError, Request, key_path
+from .client import Client, ClusterError, Request, Response, key_path
 from .context import Context
 from .errors import REFUSED, error, plain
 from .printer import Event, Node, event_of, show_event
@@ -22,7 +22,7 @@ _DIRECTORY: Final = {"dir": "true"}
 
 def _ask(client: Client, request: Request) -> Event:
     try:
-        answer: Answer = client.ask(request)
+        answer: Response = client.ask(request)
     except ClusterError as problem:
         raise error(problem.report, REFUSED) from None
     return event_of(answer)

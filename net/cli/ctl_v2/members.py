@@ -10,7 +10,7 @@ import msgspec
 
 from ..ctl.output import complain, write
 from ..goflags.go_format import quoted
-from .client import Answer, Client, ClusterError, Request, reason
+from .client import Client, ClusterError, Request, Response, reason
 from .context import Context
 from .errors import REFUSED, UNHEALTHY, error, plain
 
@@ -46,7 +46,7 @@ class _Health(msgspec.Struct):
     health: str | bool = False
 
 
-def _ask(client: Client, request: Request, *expected: int) -> Answer:
+def _ask(client: Client, request: Request, *expected: int) -> Response:
     """Raises ``ClusterError``, or ``Failure`` with the server's reason."""
     answer = client.ask(request)
     if answer.status in expected:

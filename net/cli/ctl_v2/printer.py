@@ -9,7 +9,7 @@ import msgspec
 from tercet.core.v2.responses import go_json
 
 from ..ctl.output import complain, write
-from .client import Answer
+from .client import Response
 from .errors import REFUSED, error
 
 __all__ = ["Event", "Node", "event_of", "show_event"]
@@ -57,7 +57,7 @@ class _Refusal(msgspec.Struct):
     index: int = 0
 
 
-def event_of(answer: Answer) -> Event:
+def event_of(answer: Response) -> Event:
     """Read an answer. Raises ``Failure`` with the reason when it is a refusal, or none of etcd's."""
     try:
         if answer.status in (200, 201):

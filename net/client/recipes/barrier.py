@@ -13,8 +13,8 @@ from typing import Final
 
 from ..encoding import below, decode, encode
 from ..lease import LeaseLost, open_lease
-from ..observe import Views
-from ..rpc.client import Client
+from ..observe import Observer
+from ..rpc.client import RpcClient
 from ..rpc.values import Compare, Delete, KeyValue, Put
 from .mutex import is_place, owned_key, take_place
 from .ownership import guard_key
@@ -26,8 +26,8 @@ PARTIES_MAX: Final = 128
 
 
 @asynccontextmanager
-async def open_barrier(client: Client, name: str | bytes, parties: int, ttl: int) -> AsyncIterator[int]:
-    """Run the body together with others; see ``Database.barrier``."""
+async def open_barrier(client: RpcClient, name: str | bytes, parties: int, ttl: int) -> AsyncIterator[int]:
+    """Run the body together with others; see ``Client.barrier``."""
     if not 1 <= parties <= PARTIES_MAX:
         raise ValueError(f"need 1 to {PARTIES_MAX} parties, got {parties}")
     async with open_lease(client, ttl) as lease:
@@ -41,14 +41,14 @@ async def open_barrier(client: Client, name: str | bytes, parties: int, ttl: int
 
 
 class _Barrier:
-    def __init__(self, client: Client, prefix: bytes, parties: int) -> None:
+    def __init__(self, client: RpcClient, prefix: bytes, parties: int) -> None:
         self._client = client
         self._parties = parties
         self._span = below(prefix)
 
     async def begin(self, key: bytes) -> int:
         """Wait until the key belongs to a round; the round's revision."""
-        async for rows in Views(self._client, self._span, self._look):
+        async for rows in Observer(self._client, self._span, self._look):
             mine = next((row for row in rows if row.key == key), None)
             if mine is None:
                 break
@@ -61,7 +61,7 @@ class _Barrier:
 
     async def end(self, revision: int) -> None:
         """Wait until every other party of the round has ended, or died."""
-        async for rows in Views(self._client, self._span, self._look):
+        async for rows in Observer(self._client, self._span, self._look):
             if not any(row.mod_revision == revision for row in rows):
                 return
 

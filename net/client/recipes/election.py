@@ -8,17 +8,17 @@ from typing import AnyStr, Generic
 
 from ..conflict import Conflict
 from ..encoding import Reader, below, decode, encode, reader_of
-from ..observe import Views
-from ..rpc.client import Client
+from ..observe import Observer
+from ..rpc.client import RpcClient
 from ..rpc.values import Put
 from ..values import KeyValue, key_value_of
-from .mutex import Held, Line, is_place
+from .mutex import LockHandle, WaitQueue, is_place
 
-__all__ = ["Election", "Office"]
+__all__ = ["Election", "LeaderHandle"]
 
 
-class Office(Held):
-    """The office of a leader; see ``Held`` for its fencing token.
+class LeaderHandle(LockHandle):
+    """The office of a leader; see ``LockHandle`` for its fencing token.
 
     Example::
 
@@ -26,7 +26,7 @@ class Office(Held):
             await office.proclaim("10.0.0.1, busy")
     """
 
-    def __init__(self, held: Held, client: Client) -> None:
+    def __init__(self, held: LockHandle, client: RpcClient) -> None:
         super().__init__(held.key, held.revision, held.lease)
         self._client = client
 
@@ -48,15 +48,15 @@ class Election(Generic[AnyStr]):
             assert leader.value == "me"
     """
 
-    def __init__(self, client: Client, name: AnyStr) -> None:
+    def __init__(self, client: RpcClient, name: AnyStr) -> None:
         self._client = client
-        self._line = Line(client, name)
+        self._line = WaitQueue(client, name)
         self._read: Reader[AnyStr] = reader_of(name)
 
     @asynccontextmanager
     async def campaign(
         self, value: str | bytes, *, ttl: int = 5, wait: float | None = None
-    ) -> AsyncIterator[Office]:
+    ) -> AsyncIterator[LeaderHandle]:
         """Wait to be elected, and lead while the body runs.
 
         Args:
@@ -65,22 +65,22 @@ class Election(Generic[AnyStr]):
             wait: Seconds to wait for the office; None: as long as it takes.
 
         Raises:
-            LeaseLost: Leadership was lost; see ``Database.lock``.
+            LeaseLost: Leadership was lost; see ``Client.lock``.
             NotAcquired: Others led for all of ``wait``.
         """
         async with self._line.hold(encode(value), ttl, wait) as held:
-            yield Office(held, self._client)
+            yield LeaderHandle(held, self._client)
 
     async def leader(self) -> KeyValue[AnyStr] | None:
         """Who leads now, by its value; None: nobody."""
         return (await self._look())[0]
 
-    def leaders(self) -> Views[KeyValue[AnyStr] | None]:
+    def leaders(self) -> Observer[KeyValue[AnyStr] | None]:
         """Who leads now, and whoever does from then on, for ``async for``; None while nobody does.
 
         What a leader proclaims is told, too.
         """
-        return Views(self._client, below(self._line.prefix), self._look)
+        return Observer(self._client, below(self._line.prefix), self._look)
 
     async def _look(self) -> tuple[KeyValue[AnyStr] | None, int]:
         start, end = below(self._line.prefix)

@@ -16,14 +16,14 @@ from tercet.core.errors import OutcomeUnknown, Rejected
 
 from ..encoding import decode, encode
 from ..lease import Lease, LeaseLost, hold_by_lease
-from ..rpc.client import Client
+from ..rpc.client import RpcClient
 from ..rpc.errors import Compacted, Unreachable
 from ..rpc.prefix import prefix_end
 from ..rpc.retry import RETRY_SECONDS
 from ..rpc.values import Compare, Get, GetResult, KeyValue, Put
 from .ownership import OwnedKey, guard_key
 
-__all__ = ["Held", "Line", "NotAcquired", "is_place", "owned_key", "take_place"]
+__all__ = ["LockHandle", "NotAcquired", "WaitQueue", "is_place", "owned_key", "take_place"]
 
 #: A waiter reads the queue again after this many seconds without an event, in case its watch missed one.
 RECHECK_SECONDS: Final = 30.0
@@ -43,7 +43,7 @@ class NotAcquired(Rejected):
     """
 
 
-class Held:
+class LockHandle:
     """What its owner holds: a lock, a place at a semaphore, an office.
 
     ``revision`` is the fencing token: higher for each holder than for those before him. Whatever the holder
@@ -76,7 +76,7 @@ class Held:
         return [self.is_held(), Compare.lease(self.key, "=", self.lease.id)]
 
 
-def owned_key(held: Held) -> OwnedKey:
+def owned_key(held: LockHandle) -> OwnedKey:
     """Return the key that represents ``held``, for ``guard_key``."""
     return OwnedKey(held.key, held.revision, held.lease.id, held.lease.ttl)
 
@@ -94,7 +94,7 @@ def is_place(prefix: bytes, row: KeyValue) -> bool:
     return row.lease != 0 and row.key == prefix + _name(row.lease)
 
 
-async def take_place(client: Client, prefix: bytes, lease: Lease, value: bytes = b"") -> Held:
+async def take_place(client: RpcClient, prefix: bytes, lease: Lease, value: bytes = b"") -> LockHandle:
     """Create the lease's own key below ``prefix``.
 
     A second attempt finds what the first one did, so that no outcome stays unknown.
@@ -108,13 +108,13 @@ async def take_place(client: Client, prefix: bytes, lease: Lease, value: bytes =
         [found] = done.responses
         assert isinstance(found, GetResult)
         revision = found.kvs[0].create_revision
-    return Held(key, revision, lease)
+    return LockHandle(key, revision, lease)
 
 
-class Line:
+class WaitQueue:
     """The line below ``name``, of whom the first ``size`` have their turn."""
 
-    def __init__(self, client: Client, name: str | bytes, size: int = 1) -> None:
+    def __init__(self, client: RpcClient, name: str | bytes, size: int = 1) -> None:
         if size < 1:
             raise ValueError(f"need room for at least one, got {size}")
         self._client = client
@@ -122,7 +122,7 @@ class Line:
         self.prefix = encode(name) + b"/"
 
     @asynccontextmanager
-    async def hold(self, value: bytes, ttl: int, wait: float | None) -> AsyncIterator[Held]:
+    async def hold(self, value: bytes, ttl: int, wait: float | None) -> AsyncIterator[LockHandle]:
         """Acquire, and hold while the body runs. Losing the lease or the key cancels the body.
 
         Args:
@@ -133,7 +133,7 @@ class Line:
         clock = self._client.world.clock
         until = inf if wait is None else clock.monotonic() + wait
 
-        async def gain(lease: Lease) -> Held:
+        async def gain(lease: Lease) -> LockHandle:
             held = await take_place(self._client, self.prefix, lease, value)
             left = None if wait is None else max(0.0, until - clock.monotonic())
             if not await self._wait(held, left):
@@ -144,7 +144,7 @@ class Line:
         async with hold_by_lease(client, ttl, gain, until) as held, guard_key(client, owned_key(held)):
             yield held
 
-    async def _wait(self, held: Held, wait: float | None) -> bool:
+    async def _wait(self, held: LockHandle, wait: float | None) -> bool:
         """True once it is the holder's turn, False when ``wait`` is over."""
         if wait is None:
             await self._turn(held)
@@ -155,7 +155,7 @@ class Line:
             await self._turn(held)
         return not scope.cancelled_caught
 
-    async def _turn(self, held: Held) -> None:
+    async def _turn(self, held: LockHandle) -> None:
         """Return once it is the holder's turn; what fails meanwhile is tried again while the lease lives."""
         while True:
             try:
@@ -180,7 +180,7 @@ class Line:
                 if any(one.kind == "delete" or not is_place(self.prefix, one.kv) for one in batch.events):
                     return
 
-    async def _before(self, held: Held) -> tuple[bytes, int] | None:
+    async def _before(self, held: LockHandle) -> tuple[bytes, int] | None:
         """The last of those who were here before, and when it was seen; None when it is the holder's turn."""
         others, revision = await self._older(held, self._size)
         places = [row for row in others if is_place(self.prefix, row)]
@@ -189,7 +189,7 @@ class Line:
             places = [row for row in others if is_place(self.prefix, row)]
         return (places[0].key, revision) if len(places) >= self._size else None
 
-    async def _older(self, held: Held, limit: int) -> tuple[tuple[KeyValue, ...], int]:
+    async def _older(self, held: LockHandle, limit: int) -> tuple[tuple[KeyValue, ...], int]:
         """Return the keys created before ``held``, newest first, and the revision of the read."""
         older = Get(
             self.prefix,

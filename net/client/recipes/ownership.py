@@ -17,7 +17,7 @@ from tercet.net.tasks import beside
 
 from ..encoding import decode
 from ..lease import LeaseLost
-from ..rpc.client import Client
+from ..rpc.client import RpcClient
 from ..rpc.values import KeyValue
 
 __all__ = ["OwnedKey", "confirm_key", "guard_key", "watch_while"]
@@ -45,7 +45,7 @@ class OwnedKey:
 
 
 @asynccontextmanager
-async def guard_key(client: Client, owned: OwnedKey) -> AsyncIterator[None]:
+async def guard_key(client: RpcClient, owned: OwnedKey) -> AsyncIterator[None]:
     """Run the body while the key is owned. A normal exit proves that it was owned throughout.
 
     Raises:
@@ -57,7 +57,7 @@ async def guard_key(client: Client, owned: OwnedKey) -> AsyncIterator[None]:
     await confirm_key(client, owned)  # the body may have blocked the event loop, or outrun the watch
 
 
-async def confirm_key(client: Client, owned: OwnedKey) -> None:
+async def confirm_key(client: RpcClient, owned: OwnedKey) -> None:
     """Check with a linearizable read that the key is still owned.
 
     Raises:
@@ -72,7 +72,7 @@ async def confirm_key(client: Client, owned: OwnedKey) -> None:
 
 
 async def watch_while(
-    client: Client, key: bytes, revision: int, ttl: int, valid: Callable[[KeyValue], bool] = lambda _: True
+    client: RpcClient, key: bytes, revision: int, ttl: int, valid: Callable[[KeyValue], bool] = lambda _: True
 ) -> None:
     """Return once ``key``, which existed at ``revision``, is deleted or no longer ``valid``.
 
@@ -97,6 +97,6 @@ async def watch_while(
             revision = found.header.revision
 
 
-async def _raise_on_loss(client: Client, owned: OwnedKey) -> None:
+async def _raise_on_loss(client: RpcClient, owned: OwnedKey) -> None:
     await watch_while(client, owned.key, owned.create_revision, owned.ttl, owned.matches)
     raise owned.lost()

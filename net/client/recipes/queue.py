@@ -13,17 +13,17 @@ from typing import AnyStr, Generic
 
 from ..encoding import Reader, below, encode, reader_of
 from ..lease import Lease, hold_by_lease
-from ..observe import Views
-from ..rpc.client import Client
+from ..observe import Observer
+from ..rpc.client import RpcClient
 from ..rpc.values import Compare, Delete, Get, GetResult, Operation, Put
-from .mutex import Held, owned_key
+from .mutex import LockHandle, owned_key
 from .ownership import guard_key
 
 __all__ = ["Job", "Queue"]
 
 
-class Job(Held, Generic[AnyStr]):
-    """A job that was taken; see ``Held`` for its fencing token.
+class Job(LockHandle, Generic[AnyStr]):
+    """A job that was taken; see ``LockHandle`` for its fencing token.
 
     Example::
 
@@ -32,7 +32,7 @@ class Job(Held, Generic[AnyStr]):
             await db.put(f"small/{job.value}", "...", held=job)
     """
 
-    def __init__(self, held: Held, value: AnyStr) -> None:
+    def __init__(self, held: LockHandle, value: AnyStr) -> None:
         super().__init__(held.key, held.revision, held.lease)
         self.value: AnyStr = value
 
@@ -52,7 +52,7 @@ class Queue(Generic[AnyStr]):
         assert await queue.size() == 0
     """
 
-    def __init__(self, client: Client, name: AnyStr) -> None:
+    def __init__(self, client: RpcClient, name: AnyStr) -> None:
         self._client = client
         self._name = encode(name)
         self._jobs = self._name + b"/jobs/"
@@ -93,7 +93,7 @@ class Queue(Generic[AnyStr]):
 
     async def _claim(self, lease: Lease) -> Job[AnyStr]:
         """Wait until there is a job that nobody does, and until nobody else was quicker."""
-        async for number, _ in Views(self._client, below(self._name + b"/"), self._first_free):
+        async for number, _ in Observer(self._client, below(self._name + b"/"), self._first_free):
             if number is not None and (job := await self._try(number, lease)) is not None:
                 return job
         raise AssertionError("views never end")
@@ -121,5 +121,5 @@ class Queue(Generic[AnyStr]):
             await self._client.txn([unchanged], [Delete(claim)], repeatable=True)
         if not claims.kvs or claims.kvs[0].lease != lease.id:
             return None
-        held = Held(claim, claims.kvs[0].create_revision, lease)
+        held = LockHandle(claim, claims.kvs[0].create_revision, lease)
         return Job(held, self._read(jobs.kvs[0].value))

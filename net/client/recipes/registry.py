@@ -14,8 +14,8 @@ from tercet.net.tasks import beside
 
 from ..encoding import Reader, below, encode, reader_of
 from ..lease import open_lease
-from ..observe import Views
-from ..rpc.client import Client
+from ..observe import Observer
+from ..rpc.client import RpcClient
 from ..rpc.values import Put
 from .ownership import watch_while
 
@@ -35,7 +35,7 @@ class Registry(Generic[AnyStr]):
             assert await web.instances() == {"10.0.0.1:80": "blue"}
     """
 
-    def __init__(self, client: Client, service: AnyStr) -> None:
+    def __init__(self, client: RpcClient, service: AnyStr) -> None:
         self._client = client
         self._prefix = encode(service) + b"/"
         self._read: Reader[AnyStr] = reader_of(service)
@@ -65,9 +65,9 @@ class Registry(Generic[AnyStr]):
         """The values of all instances that are alive, by their names."""
         return (await self._look())[0]
 
-    def changes(self) -> Views[dict[AnyStr, AnyStr]]:
+    def changes(self) -> Observer[dict[AnyStr, AnyStr]]:
         """The instances now, and again each time that one comes, goes or tells something else."""
-        return Views(self._client, below(self._prefix), self._look)
+        return Observer(self._client, below(self._prefix), self._look)
 
     async def _stay(self, key: bytes, value: bytes, ttl: int, there: trio.Event) -> None:
         """Write the entry, and write it again whenever it disappears, until cancelled."""

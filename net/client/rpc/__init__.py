@@ -10,8 +10,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .client import Client, open_client
-    from .connection import Patience
+    from .client import RpcClient, open_client
+    from .connection import KeepaliveParams
     from .errors import (
         ClusterRestored,
         Compacted,
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from .watch import Watch
 
 __all__ = [
-    "Client",
     "ClusterRestored",
     "Compacted",
     "Compare",
@@ -57,15 +56,16 @@ __all__ = [
     "GetResult",
     "Header",
     "KeepAlive",
+    "KeepaliveParams",
     "KeyValue",
     "Lease",
     "LeaseState",
     "Member",
     "NotProcessed",
-    "Patience",
     "Put",
     "PutResult",
     "RequestTimedOut",
+    "RpcClient",
     "Status",
     "Txn",
     "TxnResult",
@@ -78,8 +78,8 @@ __all__ = [
 ]
 
 _PLACES = {
-    "client": ("Client", "open_client"),
-    "connection": ("Patience",),
+    "client": ("RpcClient", "open_client"),
+    "connection": ("KeepaliveParams",),
     "errors": (
         "ClusterRestored",
         "Compacted",

@@ -23,13 +23,13 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.node.wakeup import Dormitory
+from tercet.net.node.wakeup import WaitList
 from tercet.net.world import Clock
 
 from .errors import rpc_error
 from .retry import too_late
 
-__all__ = ["CALL", "CALL_MANY", "Company"]
+__all__ = ["CALL", "CALL_MANY", "CallBatcher"]
 
 CALL: Final = "/tercetpb.Machines/Call"
 CALL_MANY: Final = "/tercetpb.Machines/CallMany"
@@ -81,7 +81,7 @@ class _Party:
         self.until = until  # monotonic seconds; then it is too late for all
         self.metadata: Metadata = ()
         #: Woken when it has ended, or when who looked at its time for all has left.
-        self.callers = Dormitory()
+        self.callers = WaitList()
         self.is_timed = True
         self.has_ended = False
         self.error: TercetError | None = None
@@ -178,7 +178,7 @@ class _Party:
             self.callers.wake()
 
 
-class Company:
+class CallBatcher:
     """The calls of one connection."""
 
     def __init__(self, connection: _Connection, clock: Clock) -> None:

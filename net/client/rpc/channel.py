@@ -11,11 +11,11 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.world import Clock
 
-from .batcher import Company
+from .batcher import CallBatcher
 from .errors import rpc_error
 from .response import Reply, framed
 
-__all__ = ["Call", "Calls"]
+__all__ = ["Call", "GrpcChannel"]
 
 
 class Call(Reply):
@@ -25,7 +25,7 @@ class Call(Reply):
         "_calls", "_taken", "_wake", "abandoned", "ended", "error", "on_end", "outgoing", "stream_id",
     )  # fmt: skip
 
-    def __init__(self, calls: Calls, stream_id: int) -> None:
+    def __init__(self, calls: GrpcChannel, stream_id: int) -> None:
         super().__init__()
         self._calls = calls
         self._wake: trio.Event | None = None
@@ -96,11 +96,11 @@ class Call(Reply):
             self._taken.set()
 
 
-class Calls(ABC):
+class GrpcChannel(ABC):
     """What a client's calls go over: a connection (``connection``), or nothing at all (``local``)."""
 
     def __init__(self, clock: Clock) -> None:
-        self.company = Company(self, clock)  # of calls to state machines
+        self.company = CallBatcher(self, clock)  # of calls to state machines
         self.usable = True  # new calls may be started
 
     @abstractmethod

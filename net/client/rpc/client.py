@@ -26,12 +26,12 @@ from tercet.net.tls.settings import ClientTls
 from tercet.net.world import Connection, World
 
 from .batcher import CALL
-from .channel import Calls
-from .connection import DEFAULT_PATIENCE, GrpcConnection, Patience
+from .channel import GrpcChannel
+from .connection import DEFAULT_PATIENCE, GrpcConnection, KeepaliveParams
 from .errors import NotProcessed, Unreachable
 from .lease import LeaseCalls
 from .range_stream import RANGE_STREAM, may_be_long
-from .retry import RETRY_SECONDS, Attempts, wants_token
+from .retry import RETRY_SECONDS, RetryState, wants_token
 from .values import (
     Compare,
     Delete,
@@ -56,7 +56,7 @@ from .watch import Watch
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["Client", "open_client"]
+__all__ = ["RpcClient", "open_client"]
 
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 
@@ -74,8 +74,8 @@ def open_client(
     request_timeout: float = 5.0,
     tls: ClientTls | None = None,
     login: tuple[str, str] | None = None,
-    patience: Patience = DEFAULT_PATIENCE,
-) -> Client:
+    patience: KeepaliveParams = DEFAULT_PATIENCE,
+) -> RpcClient:
     """A client for ``async with``.
 
     Args:
@@ -84,13 +84,15 @@ def open_client(
         request_timeout: Seconds a call may take unless it says otherwise; >= 0, with 0 all are too late.
         tls: For ``https`` endpoints, and for those without a scheme; None: those are plain, and ``https``
             ones are verified by the system's authorities.
-        login: User name and password, for a cluster with authentication; see ``Client.log_in``.
+        login: User name and password, for a cluster with authentication; see ``RpcClient.log_in``.
         patience: How long a silent endpoint is borne with, whatever a call's own timeout is.
     """
-    return Client(world, endpoints, request_timeout=request_timeout, tls=tls, login=login, patience=patience)
+    return RpcClient(
+        world, endpoints, request_timeout=request_timeout, tls=tls, login=login, patience=patience
+    )
 
 
-class Client(LeaseCalls):
+class RpcClient(LeaseCalls):
     """Talks to a cluster; entered as an async context manager. Any number of tasks may call it at once."""
 
     def __init__(
@@ -101,7 +103,7 @@ class Client(LeaseCalls):
         request_timeout: float = 5.0,
         tls: ClientTls | None = None,
         login: tuple[str, str] | None = None,
-        patience: Patience = DEFAULT_PATIENCE,
+        patience: KeepaliveParams = DEFAULT_PATIENCE,
     ) -> None:
         if not endpoints or request_timeout < 0:
             raise ValueError(f"need endpoints and a timeout >= 0, got {endpoints!r} and {request_timeout}")
@@ -115,12 +117,12 @@ class Client(LeaseCalls):
         self.metadata: tuple[tuple[str, str], ...] = ()
         self._next = 0
         self._range_streams = True  # until a member says that it has none
-        self._current: Calls | None = None
+        self._current: GrpcChannel | None = None
         self._connecting = trio.Lock()
         self._nurseries: AbstractAsyncContextManager[trio.Nursery]
         self._nursery: trio.Nursery | None = None
 
-    async def __aenter__(self) -> Client:
+    async def __aenter__(self) -> RpcClient:
         self._nurseries = trio.open_nursery()
         self._nursery = await self._nurseries.__aenter__()
         return self
@@ -347,7 +349,7 @@ class Client(LeaseCalls):
             try:
                 result = await company.call((machine, method), arguments, self.metadata, self.request_timeout)
             except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                verdict = Attempts(CALL, b"", False).judge(error, had_token, self._login is not None)
+                verdict = RetryState(CALL, b"", False).judge(error, had_token, self._login is not None)
                 if verdict.leave:
                     self.leave(connection)
                 if verdict.give_up:
@@ -377,9 +379,9 @@ class Client(LeaseCalls):
             timeout: Seconds; None: the client's.
             repeatable: Doing it twice is harmless: try again when the outcome is unknown.
         """
-        return read(await self._call(Attempts(path, request.SerializeToString(), repeatable), timeout))
+        return read(await self._call(RetryState(path, request.SerializeToString(), repeatable), timeout))
 
-    async def _call(self, attempts: Attempts, timeout: float | None) -> bytes:
+    async def _call(self, attempts: RetryState, timeout: float | None) -> bytes:
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout) as scope:
             answer = await self._answer(attempts)
         if scope.cancelled_caught:
@@ -388,7 +390,7 @@ class Client(LeaseCalls):
             raise attempts.last or Unreachable(f"no connection to {places} in time: does it run?")
         return answer
 
-    async def _answer(self, attempts: Attempts) -> bytes:
+    async def _answer(self, attempts: RetryState) -> bytes:
         """Try until there is an answer, or an error that ends the call; its timeout is the caller's."""
         while True:
             connection = await self.connection()
@@ -409,7 +411,7 @@ class Client(LeaseCalls):
                 continue
             await self.world.clock.sleep(RETRY_SECONDS)
 
-    async def connection(self) -> Calls:
+    async def connection(self) -> GrpcChannel:
         """The present connection, or a new one; tries the endpoints in turn for as long as it takes."""
         current = self._current
         if current is not None and current.usable:
@@ -442,7 +444,7 @@ class Client(LeaseCalls):
         if self._current is not None:
             self.leave(self._current)
 
-    def leave(self, connection: Calls) -> None:
+    def leave(self, connection: GrpcChannel) -> None:
         """As ``rotate``, if that connection is still the present one."""
         if connection is self._current:
             self._current = None

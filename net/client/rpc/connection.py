@@ -18,17 +18,17 @@ from tercet.core.wire.http2.hpack_decode import Field
 from tercet.net.peers.channel import Channel
 from tercet.net.world import Connection, World
 
-from .channel import Call, Calls
+from .channel import Call, GrpcChannel
 from .errors import ConnectionLost, NotProcessed
 from .framing import ClientFraming, Event, FramingError
 
-__all__ = ["DEFAULT_PATIENCE", "GrpcConnection", "Patience"]
+__all__ = ["DEFAULT_PATIENCE", "GrpcConnection", "KeepaliveParams"]
 
 PENDING_BYTES_MAX: Final = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class KeepaliveParams:
     """How long a client bears with a server that says nothing; all in seconds, all > 0."""
 
     dial: float = 2.0  # until a connection stands
@@ -40,14 +40,18 @@ class Patience:
             raise ValueError(f"need times > 0, got {self}")
 
 
-DEFAULT_PATIENCE: Final = Patience()
+DEFAULT_PATIENCE: Final = KeepaliveParams()
 
 
-class GrpcConnection(Calls):
+class GrpcConnection(GrpcChannel):
     """A connection with its calls. ``run`` must run for anything to arrive."""
 
     def __init__(
-        self, world: World, connection: Connection, authority: str, patience: Patience = DEFAULT_PATIENCE
+        self,
+        world: World,
+        connection: Connection,
+        authority: str,
+        patience: KeepaliveParams = DEFAULT_PATIENCE,
     ) -> None:
         super().__init__(world.clock)
         self._world = world

@@ -1,6 +1,6 @@
 """Calls to a member that runs in the same program: its own handlers, and no connection between.
 
-To the client this is a connection like others (``Calls``), to the services a client like others
+To the client this is a connection like others (``GrpcChannel``), to the services a client like others
 (``net.server.call``). Requests and answers are the same bytes; only what carries them otherwise is not there:
 frames, windows and the system's sockets.
 """
@@ -18,8 +18,8 @@ from tercet.core.rpc_errors import UNREADABLE_TEXT, RpcError, Status, unimplemen
 from tercet.net.server.call import Methods, StreamHandler, UnaryHandler
 from tercet.net.world import World
 
-from .channel import Call, Calls
-from .client import Client
+from .channel import Call, GrpcChannel
+from .client import RpcClient
 from .errors import ConnectionLost, NotProcessed, rpc_error
 
 __all__ = ["LocalClient"]
@@ -30,7 +30,7 @@ UNREAD_BYTES_MAX: Final = 1 << 20
 Metadata = tuple[tuple[str, str], ...]
 
 
-class LocalClient(Client):
+class LocalClient(RpcClient):
     """The client of a member in the same program, and of no other: it has nowhere else to go.
 
     Args:
@@ -47,7 +47,7 @@ class LocalClient(Client):
         super().__init__(world, endpoints, request_timeout=request_timeout, login=login)
         self._methods = methods
 
-    async def connection(self) -> Calls:
+    async def connection(self) -> GrpcChannel:
         """Where the next calls go; never waits."""
         if self._current is None or not self._current.usable:
             assert self._nursery is not None, "the client must be entered first"
@@ -55,7 +55,7 @@ class LocalClient(Client):
         return self._current
 
 
-class LocalCalls(Calls):
+class LocalCalls(GrpcChannel):
     """Calls to ``methods``; handlers of streams run in ``nursery``."""
 
     is_behind = False  # who asks reads its answers at once
@@ -200,7 +200,7 @@ class StreamingCall(Call):
 
     @trio.lowlevel.enable_ki_protection
     async def _serve(self, handler: StreamHandler) -> None:
-        served = Served(self)
+        served = LocalServerStream(self)
         with self.scope:
             try:
                 await handler(served)
@@ -212,7 +212,7 @@ class StreamingCall(Call):
                 served.finish()
 
 
-class Served:
+class LocalServerStream:
     """A streaming call, as its handler sees it (``net.server.call.StreamCall``)."""
 
     client_common_name = ""

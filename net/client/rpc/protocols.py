@@ -7,7 +7,7 @@ from typing import Any
 
 from tercet.net.world import World
 
-from .channel import Calls
+from .channel import GrpcChannel
 
 __all__ = ["Caller"]
 
@@ -30,7 +30,7 @@ class Caller:
     ) -> Any:
         raise NotImplementedError
 
-    async def connection(self) -> Calls:
+    async def connection(self) -> GrpcChannel:
         raise NotImplementedError
 
     def lacks_token(self, refusal: str) -> bool:

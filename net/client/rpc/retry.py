@@ -15,7 +15,7 @@ from tercet.core.rpc_errors import Status as Code
 
 from .errors import NotProcessed, RequestTimedOut
 
-__all__ = ["RETRY_SECONDS", "Attempts", "Verdict", "too_late", "wants_token"]
+__all__ = ["RETRY_SECONDS", "RetryDecision", "RetryState", "too_late", "wants_token"]
 
 #: The pause before another attempt that needs no new token.
 RETRY_SECONDS: Final = 0.05
@@ -37,7 +37,7 @@ def wants_token(refusal: str) -> bool:
     return any(text in refusal for text in (INVALID_TOKEN, NO_NAME, OLD_REVISION))
 
 
-class Verdict(NamedTuple):
+class RetryDecision(NamedTuple):
     """What follows from a failure. ``leave``: this connection is no good; then raise it, or try again."""
 
     leave: bool = False
@@ -45,7 +45,7 @@ class Verdict(NamedTuple):
     log_in: bool = False  # again, and then at once
 
 
-class Attempts:
+class RetryState:
     """One call's request, and how its last attempt failed; None: it was never sent.
 
     Args:
@@ -70,25 +70,25 @@ class Attempts:
         """It is about to be sent: from now on its outcome is unknown."""
         self._before, self.last = self.last, too_late(self.path)
 
-    def judge(self, error: TercetError, has_token: bool, has_login: bool = False) -> Verdict:
+    def judge(self, error: TercetError, has_token: bool, has_login: bool = False) -> RetryDecision:
         """What follows from ``error``; ``has_token`` when one went with the call, ``has_login`` when
         one can be had by a name."""
         if isinstance(error, NotProcessed):
             self.last = self._before or error
-            return Verdict(leave=True)
+            return RetryDecision(leave=True)
         if isinstance(error, RpcError):
             renewable = {INVALID_TOKEN: has_token, NO_NAME: has_login}.get(error.message, False)
             if renewable and not self._renewed:
                 self._renewed = True
-                return Verdict(log_in=True)
+                return RetryDecision(log_in=True)
             if error.message == OLD_REVISION and self._overtaken < OVERTAKEN_MAX:
                 self._overtaken += 1
-                return Verdict(log_in=True)
+                return RetryDecision(log_in=True)
         self.last = error
         lost = not isinstance(error, RpcError) or error.code == Code.UNAVAILABLE
         if error == NOT_SUPPORTED_FOR_LEARNER:  # it has looked at nothing, and others may serve this
             self._learners += 1
-            return Verdict(leave=True, give_up=self._learners > LEARNERS_MAX)
+            return RetryDecision(leave=True, give_up=self._learners > LEARNERS_MAX)
         # etcd answers reads so that an election has overtaken.
         passing = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
-        return Verdict(leave=lost, give_up=not (lost and self._repeatable and passing))
+        return RetryDecision(leave=lost, give_up=not (lost and self._repeatable and passing))

@@ -25,7 +25,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .channel import Call, Calls
+from .channel import Call, GrpcChannel
 from .errors import ClusterRestored, Compacted, ConnectionLost, NotProcessed, WatchCancelled
 from .protocols import Caller
 from .values import Event, KeyValue, WatchBatch, event_of
@@ -88,7 +88,7 @@ class Watch:
         self._last_events: tuple[Event, ...] = ()  # those delivered at ``_replay_from``
         self._restored = ""  # the evidence of a restore, once there is any
         # The current stream.
-        self._connection: Calls
+        self._connection: GrpcChannel
         self._call: Call | None = None
         self._status_call: Call | None = None  # for the member's version
         self._revision_call: Call | None = None  # a linearizable read, while the member seems to lag

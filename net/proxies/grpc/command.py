@@ -23,7 +23,7 @@ from ...config import MemberConfig
 from ...exception_groups import only_leaf
 from ...real.world import real_world
 from ...telemetry.metrics import Metrics
-from ...telemetry.runtime_metrics import CollectorPauses, runtime_samples
+from ...telemetry.runtime_metrics import GcPauses, runtime_samples
 from ...tls.settings import ClientTls, TlsSettings, check_settings
 from ...world import World
 from ..commands import discover_members
@@ -156,7 +156,7 @@ async def _serve(world: World, config: ProxyConfig, given: dict[str, Any]) -> No
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
         ProcessCollector(registry=metrics.registry)
-        metrics.registry.register(CollectorPauses())
+        metrics.registry.register(GcPauses())
         metrics.add_source(runtime_samples)
     domain = given["discovery_srv"]
     if domain:

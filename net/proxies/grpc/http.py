@@ -6,29 +6,29 @@ from typing import Final
 
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import PERMISSION_DENIED, RpcError
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.config import MemberConfig
-from tercet.net.server.http.handlers import TEXT, Answer, Request, plain_error
+from tercet.net.server.http.handlers import TEXT, Request, Response, plain_error
 from tercet.net.world import World
 
 from ..metrics import metrics_page
 
-__all__ = ["ProxyPages"]
+__all__ = ["ProxyHandler"]
 
 HEALTH_SECONDS: Final = 5.0
 _HEALTH_KEY: Final = b"a"
 
 
-class ProxyPages:
-    """The pages of a proxy (``net.server.http.handlers.Site``)."""
+class ProxyHandler:
+    """The pages of a proxy (``net.server.http.handlers.Router``)."""
 
     gateway: Final = None
 
-    def __init__(self, client: Client, config: MemberConfig) -> None:
+    def __init__(self, client: RpcClient, config: MemberConfig) -> None:
         self._client = client
         self.config = config
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         """The response to a request; etcd 3.5 has the same pages under ``/proxy``, too."""
         path = request.path.removeprefix("/proxy")
         if path == "/metrics" and (page := await metrics_page(world)):
@@ -37,7 +37,7 @@ class ProxyPages:
             if request.method != "GET":
                 return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
             if await self._is_healthy():
-                return Answer(200, [TEXT], b'{"health":"true"}')
+                return Response(200, [TEXT], b'{"health":"true"}')
             return plain_error(503, '{"health":"false"}')
         return plain_error(404, "404 page not found")
 

@@ -15,10 +15,10 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.recipes.registry import Registry
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.world import World
 
-__all__ = ["Neighbours"]
+__all__ = ["ProxyRegistry"]
 
 RETRY_SECONDS: Final = 1.0
 
@@ -35,7 +35,7 @@ class _Metadata(msgspec.Struct):
     name: str = ""
 
 
-class Neighbours:
+class ProxyRegistry:
     """The proxies behind one prefix.
 
     Args:
@@ -45,7 +45,7 @@ class Neighbours:
         ttl: seconds until the others forget a proxy that has died; >= 1.
     """
 
-    def __init__(self, client: Client, prefix: bytes, own: rpc.Member, ttl: int) -> None:
+    def __init__(self, client: RpcClient, prefix: bytes, own: rpc.Member, ttl: int) -> None:
         self._client = client
         self._registry = Registry(client, prefix)
         self._own = own

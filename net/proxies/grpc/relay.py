@@ -19,8 +19,8 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS, Method
-from tercet.net.client.rpc.channel import Call, Calls
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.channel import Call, GrpcChannel
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.errors import NotProcessed
 
 from ...server.call import StreamCall, StreamHandler, UnaryHandler
@@ -58,7 +58,7 @@ class Relay:
 
     def __init__(
         self,
-        client: Client,
+        client: RpcClient,
         *,
         namespace: Namespace | None = None,
         limits: RelayLimits | None = None,
@@ -152,8 +152,8 @@ class Relay:
 
     # ---- what both need
 
-    async def _connect(self) -> Calls:
-        connection: Calls | None = None
+    async def _connect(self) -> GrpcChannel:
+        connection: GrpcChannel | None = None
         with self._client.world.clock.timeout(CONNECT_SECONDS):
             connection = await self._client.connection()
         if connection is None:

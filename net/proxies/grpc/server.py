@@ -8,19 +8,19 @@ from dataclasses import dataclass, field, replace
 import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc.client import Client, open_client
+from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.server.http.connection import make_site_handler, only_http
 from tercet.net.server.limits import front_limits
-from tercet.net.server.mux import Front
+from tercet.net.server.mux import ClientServer
 from tercet.net.tls.verify import common_name_in
 
 from ...config import MemberConfig
 from ...listeners import Listeners, with_own_certificates
 from ...tls.settings import ClientTls, TlsError
 from ...world import World
-from .http import ProxyPages
+from .http import ProxyHandler
 from .namespace import Namespace
-from .register import Neighbours
+from .register import ProxyRegistry
 from .relay import Relay, RelayLimits
 
 __all__ = ["ProxyConfig", "RunningProxy", "run_proxy"]
@@ -80,8 +80,8 @@ async def run_proxy(
                 limits=config.limits,
                 members=_members(config, client, nursery),
             )
-            pages = make_site_handler(ProxyPages(client, front_config))
-            front = Front(world, relay, pages, limits=front_limits(front_config))
+            pages = make_site_handler(ProxyHandler(client, front_config))
+            front = ClientServer(world, relay, pages, limits=front_limits(front_config))
             nursery.start_soon(front.run)
             for listener in listeners.client:
                 nursery.start_soon(listeners.client_places.fill, listener, front.serve)
@@ -96,7 +96,7 @@ async def run_proxy(
 
 
 def _members(
-    config: ProxyConfig, client: Client, nursery: trio.Nursery
+    config: ProxyConfig, client: RpcClient, nursery: trio.Nursery
 ) -> Callable[[], Sequence[rpc.Member]] | None:
     """See ``Relay``; ``nursery`` keeps this proxy among its neighbours, if it shall have any."""
     own = config.own
@@ -104,7 +104,7 @@ def _members(
         return None
     if not config.resolver_prefix:
         return lambda: [own]
-    neighbours = Neighbours(client, config.namespace + config.resolver_prefix, own, config.resolver_ttl)
+    neighbours = ProxyRegistry(client, config.namespace + config.resolver_prefix, own, config.resolver_ttl)
     nursery.start_soon(neighbours.run)
     return lambda: neighbours.members
 

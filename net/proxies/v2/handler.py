@@ -11,14 +11,22 @@ import msgspec
 from tercet.net.config import MemberConfig
 from tercet.net.dial import read_url
 from tercet.net.server.http.cors import cors_headers
-from tercet.net.server.http.handlers import JSON, TEXT, Answer, Headers, LongAnswer, Request, plain_error
+from tercet.net.server.http.handlers import (
+    JSON,
+    TEXT,
+    Headers,
+    Request,
+    Response,
+    StreamedResponse,
+    plain_error,
+)
 from tercet.net.world import World
 
 from ..metrics import metrics_page
 from .endpoints import Endpoints
 from .upstream import Upstream, Upstreams
 
-__all__ = ["ProxySite"]
+__all__ = ["V2ProxyHandler"]
 
 #: A body whose length is known to be below is handed on in one piece.
 WHOLE_BYTES: Final = 256 * 1024
@@ -31,8 +39,8 @@ _OF_A_CONNECTION: Final = frozenset(
 _HARMLESS: Final = ("GET", "HEAD", "OPTIONS")
 
 
-class ProxySite:
-    """The pages of a proxy (``net.server.http.handlers.Site``)."""
+class V2ProxyHandler:
+    """The pages of a proxy (``net.server.http.handlers.Router``)."""
 
     gateway: Final = None
 
@@ -41,26 +49,26 @@ class ProxySite:
         self._endpoints = endpoints
         self._upstreams = upstreams
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         """The response to a request."""
         if request.path == "/metrics" and (page := await metrics_page(world)):
             return page
         if request.method == "OPTIONS" and self.config.proxy.mode == "on":
-            return Answer(200, self._cors(request))
+            return Response(200, self._cors(request))
         if self.config.proxy.mode == "readonly" and request.method != "GET":
-            return Answer(501, [])
+            return Response(501, [])
         if request.path == "/v2/config/local/proxy":
             return self._own_page(request)
         return await self._forward(world, request)
 
-    def _own_page(self, request: Request) -> Answer:
+    def _own_page(self, request: Request) -> Response:
         cors = self._cors(request)
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [*cors, ("Allow", "GET")])
         body = msgspec.json.encode({"endpoints": self._endpoints.in_turn()})
-        return Answer(200, [*cors, TEXT], body + b"\n")
+        return Response(200, [*cors, TEXT], body + b"\n")
 
-    async def _forward(self, world: World, request: Request) -> Answer:
+    async def _forward(self, world: World, request: Request) -> Response:
         began = world.clock.monotonic()
         method = request.method
         world.probe.count("etcd_proxy_requests_total", method=method)
@@ -90,15 +98,15 @@ class ProxySite:
         text = f"unable to get response from {len(urls)} endpoint(s)"
         return self._drop(world, request, 502, "failed_getting_response", text)
 
-    def _drop(self, world: World, request: Request, status: int, reason: str, text: str) -> Answer:
+    def _drop(self, world: World, request: Request, status: int, reason: str, text: str) -> Response:
         world.probe.count("etcd_proxy_dropped_total", method=request.method, proxying_error=reason)
         body = msgspec.json.encode({"message": f"httpproxy: {text}"})
-        return Answer(status, [*self._cors(request), JSON], body)
+        return Response(status, [*self._cors(request), JSON], body)
 
     def _cors(self, request: Request) -> Headers:
         return cors_headers(self.config.cors, request.headers.get("origin", ""))
 
-    async def _ask(self, upstream: Upstream, request: Request) -> Answer:
+    async def _ask(self, upstream: Upstream, request: Request) -> Response:
         """The member's answer. Raises ``OSError``: there is none, and the connection is closed."""
         try:
             headers = _outward(request, upstream)
@@ -114,9 +122,9 @@ class ProxySite:
             upstream.close()
             raise
         self._upstreams.give_back(upstream)
-        return Answer(head.status_code, headers, b"".join(parts))
+        return Response(head.status_code, headers, b"".join(parts))
 
-    def _long_answer(self, upstream: Upstream, status: int, headers: Headers) -> Answer:
+    def _long_answer(self, upstream: Upstream, status: int, headers: Headers) -> Response:
         """An answer that comes bit by bit, however late: a watch, or a large directory."""
         whole = False
 
@@ -132,7 +140,7 @@ class ProxySite:
             else:
                 upstream.close()
 
-        return LongAnswer(status, headers, produce, end)
+        return StreamedResponse(status, headers, produce, end)
 
 
 def _outward(request: Request, upstream: Upstream) -> Headers:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import trio
 
 from tercet.core.errors import Rejected
-from tercet.net.connection_limits import Places, share_out
+from tercet.net.connection_limits import ConnectionLimiter, share_out
 from tercet.net.server.http.connection import make_site_handler, only_http
 from tercet.net.startup.discovery import members_at_discovery
 from tercet.net.startup.discovery_srv import members_by_dns
@@ -22,7 +22,7 @@ from ...listeners import Listeners, with_own_certificates
 from ...tls.context import peer_client_tls
 from ...world import World
 from .endpoints import Endpoints, known_peers
-from .handler import ProxySite
+from .handler import V2ProxyHandler
 from .upstream import Upstreams
 
 __all__ = ["RunningProxy", "run_proxy", "starts_as_proxy"]
@@ -82,8 +82,8 @@ async def run_proxy(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(endpoints.run)
             upstreams = Upstreams(world, config.proxy, dialer, nursery)
-            serve = only_http(world, make_site_handler(ProxySite(config, endpoints, upstreams)))
-            clients = Places(world, "client", share_out(world.descriptors).relayed)
+            serve = only_http(world, make_site_handler(V2ProxyHandler(config, endpoints, upstreams)))
+            clients = ConnectionLimiter(world, "client", share_out(world.descriptors).relayed)
             for places, bound in (
                 (clients, (*listeners.client, *listeners.http)),
                 (listeners.metrics_places, listeners.metrics),

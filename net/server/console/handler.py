@@ -17,12 +17,12 @@ import msgspec
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import write_trace
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 from tercet.net.config import MemberConfig
 from tercet.net.world import World
 
 from ..gateway.errors import HTTP_STATUS, error_body
-from ..http.handlers import JSON, Answer, Headers, Request, plain_error
+from ..http.handlers import JSON, Headers, Request, Response, plain_error
 from .cluster_status import Overview
 from .live_trace import Player, Recordings
 
@@ -67,7 +67,7 @@ class Call(msgspec.Struct):
 class Console:
     """The console of one member. To be made once per node: what other members ask of it is registered."""
 
-    def __init__(self, world: World, node: Any, config: MemberConfig, guard: Guard) -> None:
+    def __init__(self, world: World, node: Any, config: MemberConfig, guard: Authenticator) -> None:
         self._node = node
         self._guard = guard
         self._served = config.enable_ui
@@ -78,7 +78,7 @@ class Console:
         self._made: Player | None = None
         node.calls[HAND_OVER] = self._hand_over
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         """The response to a request under ``/ui``."""
         if not self._served:
             return plain_error(404, "404 page not found")
@@ -87,7 +87,7 @@ class Console:
         if OWN_HEADER not in request.headers:
             return plain_error(403, "only the console's own page may ask this: open /ui")
         if request.path == "/ui/cluster" and request.method == "GET":
-            return Answer(200, [JSON, *_PRIVATE], await self._overview.gather(world))
+            return Response(200, [JSON, *_PRIVATE], await self._overview.gather(world))
         try:
             if request.path == "/ui/lead" and request.method == "POST":
                 return await self._lead(request)
@@ -95,24 +95,24 @@ class Console:
                 return await self._raft(world, request)
         except RpcError as error:
             status, body = HTTP_STATUS.get(int(error.code), 500), error_body(int(error.code), error.message)
-            return Answer(status, [JSON, *_PRIVATE], body)
+            return Response(status, [JSON, *_PRIVATE], body)
         return plain_error(404, "404 page not found")
 
-    def _document(self, world: World, request: Request) -> Answer:
+    def _document(self, world: World, request: Request) -> Response:
         if request.method not in ("GET", "HEAD"):
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
         nonce = f"{world.rng.stream('secret/console').getrandbits(128):032x}"
         policy = ("Content-Security-Policy", _POLICY.format(nonce))
         html = ("Content-Type", "text/html; charset=utf-8")
-        return Answer(200, [html, policy, *_PRIVATE], _page().replace("%%NONCE%%", nonce).encode())
+        return Response(200, [html, policy, *_PRIVATE], _page().replace("%%NONCE%%", nonce).encode())
 
-    async def _lead(self, request: Request) -> Answer:
+    async def _lead(self, request: Request) -> Response:
         """Have the leader hand over to the member whose id (hexadecimal) is the body."""
         await self._guard.require_admin_stream(Call(metadata_of(request)))
         await self._node.call_leader(HAND_OVER, request.body)
-        return Answer(200, [JSON, *_PRIVATE], b"{}")
+        return Response(200, [JSON, *_PRIVATE], b"{}")
 
-    async def _raft(self, world: World, request: Request) -> Answer:
+    async def _raft(self, world: World, request: Request) -> Response:
         """What the members did lately: a page, what keeps it up to date, or the trace itself.
 
         204 when nothing was added since the mark that the request names (``?since=``).
@@ -120,16 +120,16 @@ class Console:
         await self._guard.require_admin_stream(Call(metadata_of(request)))  # keys are in there
         mark, trace = await self._recordings.gather()
         if request.query.get("since") == [mark]:
-            return Answer(204, _PRIVATE)
+            return Response(204, _PRIVATE)
         headers = [("X-Tercet-Mark", mark), ("Content-Type", "application/octet-stream"), *_PRIVATE]
         if request.path == "/ui/raft/trace":
-            return Answer(200, headers, await world.compute.run(partial(write_trace, trace)))
+            return Response(200, headers, await world.compute.run(partial(write_trace, trace)))
         if self._made is None and self.player is not None:
             self._made = self.player()
         if self._made is None:
             return plain_error(404, "this program brings no player: save the trace instead")
         draw = self._made.page if request.path == "/ui/raft/page" else self._made.view
-        return Answer(200, headers, await world.compute.run(partial(draw, trace)))
+        return Response(200, headers, await world.compute.run(partial(draw, trace)))
 
     async def _hand_over(self, payload: bytes) -> bytes:
         try:

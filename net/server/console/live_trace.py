@@ -16,7 +16,7 @@ from tercet.core import rpc_errors
 from tercet.core.raft.types import Message, Receive
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import Header, Note, Record, Step, Trace
-from tercet.net.telemetry.flight_recorder import STEPS_MAX, Recorder, is_beat
+from tercet.net.telemetry.flight_recorder import STEPS_MAX, FlightRecorder, is_beat
 from tercet.net.world import World
 
 __all__ = ["RECORDING", "Player", "Recording", "Recordings"]
@@ -79,7 +79,7 @@ class Recordings:
 
     async def _answer(self, payload: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
-        recorder: Recorder | None = self._node.recorder
+        recorder: FlightRecorder | None = self._node.recorder
         if recorder is None:
             raise rpc_errors.unimplemented("tercet.Peer", RECORDING)
         steps = recorder.steps() if recorder.count != int(payload) else None

@@ -12,12 +12,12 @@ from google.protobuf.message import DecodeError
 
 from tercet.core.rpc_errors import RpcError
 
-from ..http.fast_path import Reply, ShortPages, ShortRequest
-from ..loopback_call import HeardCall
+from ..http.fast_path import FastHandler, FastRequest, Reply
+from ..loopback_call import CallbackCall
 from .errors import HTTP_STATUS, GatewayFailure, error_body
 from .gateway import Gateway, first_message, in_one_piece, in_pieces
 
-__all__ = ["JsonPages"]
+__all__ = ["JsonFastPath"]
 
 _JSON: Final = b"Content-Type: application/json\r\n"
 _ANSWER: Final = _JSON + b"Grpc-Metadata-Content-Type: application/grpc\r\n"
@@ -25,15 +25,15 @@ _FAILURE: Final = _JSON + b"Trailer: Grpc-Trailer-Content-Type\r\n"
 _TRAILERS: Final = b"Grpc-Trailer-Content-Type: application/grpc\r\n"
 
 
-class JsonPages:
+class JsonFastPath:
     """The plain methods of a gateway. ``others``: whom to ask for every other page."""
 
-    def __init__(self, gateway: Gateway, others: ShortPages | None) -> None:
+    def __init__(self, gateway: Gateway, others: FastHandler | None) -> None:
         self._gateway = gateway
         self._others = others
 
-    def take(self, request: ShortRequest, reply: Reply) -> bool:
-        """As in ``ShortPages``."""
+    def take(self, request: FastRequest, reply: Reply) -> bool:
+        """As in ``FastHandler``."""
         if not request.target.startswith(b"/v3"):
             return self._others is not None and self._others.take(request, reply)
         found = self._gateway.plain(request.target.decode("latin-1"))
@@ -42,7 +42,7 @@ class JsonPages:
         method, handler = found
         metadata, reply_in_pieces = request.metadata, request.reply_in_pieces  # without this request's body
 
-        def heard(call: HeardCall) -> None:
+        def heard(call: CallbackCall) -> None:
             if call.error is not None:
                 body = error_body(int(call.error.code), call.error.message)
                 reply(HTTP_STATUS.get(int(call.error.code), 500), _FAILURE, body, _TRAILERS)
@@ -55,7 +55,7 @@ class JsonPages:
 
         def answer(body: bytes) -> bool:
             try:
-                handler(HeardCall(first_message(method, body), metadata, heard))
+                handler(CallbackCall(first_message(method, body), metadata, heard))
             except (GatewayFailure, RpcError, DecodeError):
                 return False
             return True

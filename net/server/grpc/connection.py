@@ -32,7 +32,7 @@ from tercet.net.tls.connection import client_common_name
 from tercet.net.world import Connection
 
 from ..call import StreamHandler, UnaryHandler
-from ..state import Shared
+from ..state import ServerState
 
 __all__ = ["GrpcConnection", "GrpcStreamCall"]
 
@@ -125,9 +125,9 @@ class GrpcStreamCall:
 
 
 class GrpcConnection:
-    """Runs one connection; made by ``Front`` after the client's preface was recognised."""
+    """Runs one connection; made by ``ClientServer`` after the client's preface was recognised."""
 
-    def __init__(self, front: Shared, transport: Connection) -> None:
+    def __init__(self, front: ServerState, transport: Connection) -> None:
         self.front = front
         self.remote = transport.remote
         self.protocol = ServerConnection(front.limits.http2, front.routes, front.flusher.dirty)

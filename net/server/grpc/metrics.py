@@ -12,7 +12,7 @@ from tercet.core.wire.http2.request_head import Route
 from tercet.core.wire.services import METHODS
 from tercet.net.telemetry.metrics import Sample
 
-from ..state import Shared
+from ..state import ServerState
 
 __all__ = ["CODE_NAMES", "front_samples"]
 
@@ -38,7 +38,7 @@ def _kind(path: str, route: Route) -> str:
     return _KINDS[method.client_streaming, method.server_streaming]
 
 
-def front_samples(front: Shared, under_way: Mapping[Route, int]) -> Iterator[Sample]:
+def front_samples(front: ServerState, under_way: Mapping[Route, int]) -> Iterator[Sample]:
     """Samples for ``Metrics.add_source``; ``under_way`` has the calls that have no status yet.
 
     Every method is there from the start, so that "never called" is a zero; of the status codes, OK is.

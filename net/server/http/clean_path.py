@@ -8,7 +8,7 @@ from __future__ import annotations
 from html import escape
 from urllib.parse import quote
 
-from .handlers import Answer, Headers, Request
+from .handlers import Headers, Request, Response
 
 __all__ = ["redirect", "tidied"]
 
@@ -26,7 +26,7 @@ def tidied(path: str) -> str:
     return "/" + "/".join(kept) + ("/" if kept and path.endswith("/") else "")
 
 
-def redirect(request: Request) -> Answer | None:
+def redirect(request: Request) -> Response | None:
     """Where to ask instead; None: the path is tidy, or no path (of a whole URL, or ``*``)."""
     path = tidied(request.path)
     if path == request.path or not request.path.startswith("/"):
@@ -34,6 +34,6 @@ def redirect(request: Request) -> Answer | None:
     target = quote(path, safe=_SAFE) + (f"?{request.search}" if request.search else "")
     headers: Headers = [("Location", target)]
     if request.method not in ("GET", "HEAD"):
-        return Answer(301, headers)
+        return Response(301, headers)
     page = f'<a href="{escape(target)}">Moved Permanently</a>.\n\n'
-    return Answer(301, [("Content-Type", "text/html; charset=utf-8"), *headers], page.encode())
+    return Response(301, [("Content-Type", "text/html; charset=utf-8"), *headers], page.encode())

@@ -24,26 +24,26 @@ from tercet.net.world import Connection, World
 
 from ..call import Methods
 from ..gateway.errors import HTTP_STATUS, GatewayFailure, error_body, stream_error_body
-from ..gateway.fast_path import JsonPages
+from ..gateway.fast_path import JsonFastPath
 from ..gateway.gateway import Gateway
 from ..handler_errors import Http1Handler, sparing_the_member
 from ..loopback_call import metadata_of
 from ..startup_gate import GatedPages, StartupGate
 from .clean_path import redirect
 from .cors import allowed_host, allowed_origin, cors_headers, host_name, host_refusal
-from .fast_path import BUFFER_BYTES, SENT_BYTES, ShortPages, ShortWay
+from .fast_path import BUFFER_BYTES, SENT_BYTES, FastHandler, FastPath
 from .handlers import (
     CHUNKED,
     JSON,
-    Answer,
+    Handlers,
     Headers,
-    LongAnswer,
-    Pages,
+    MetricsHandler,
     Produce,
     Request,
-    ScrapePages,
-    Site,
-    V2Pages,
+    Response,
+    Router,
+    StreamedResponse,
+    V2Handlers,
     plain_error,
 )
 from .websocket import WebSocket, accepting_headers, asks_for_web_socket, with_token
@@ -71,7 +71,7 @@ def make_http1_handler(
     node: Any,
     config: MemberConfig,
     methods: Methods | None,
-    v2: V2Pages | None = None,
+    v2: V2Handlers | None = None,
     gate: StartupGate | None = None,
 ) -> Http1Handler:
     """Make the handler of connections that speak HTTP/1.1.
@@ -84,10 +84,10 @@ def make_http1_handler(
         v2: the pages of API 2; None: there are none.
         gate: holds requests for client data while it is closed; None: no request is held.
     """
-    pages = Pages(node, config, methods, v2, gate)
-    short: ShortPages | None = v2
+    pages = Handlers(node, config, methods, v2, gate)
+    short: FastHandler | None = v2
     if pages.gateway is not None and config.enable_grpc_gateway:
-        short = JsonPages(pages.gateway, v2)
+        short = JsonFastPath(pages.gateway, v2)
     if short is not None and gate is not None:
         short = GatedPages(gate, short)
     return make_site_handler(pages, short, gate)
@@ -95,11 +95,11 @@ def make_http1_handler(
 
 def make_metrics_handler(node: Any, config: MemberConfig, gate: StartupGate | None = None) -> Http1Handler:
     """As ``make_http1_handler``, for an address that tells nothing but metrics and health."""
-    return make_site_handler(ScrapePages(node, config, None, gate=gate))
+    return make_site_handler(MetricsHandler(node, config, None, gate=gate))
 
 
 def make_site_handler(
-    site: Site, short_pages: ShortPages | None = None, gate: StartupGate | None = None
+    site: Router, short_pages: FastHandler | None = None, gate: StartupGate | None = None
 ) -> Http1Handler:
     """The handler of connections that ask for the pages of a site; see ``sparing_the_member``.
 
@@ -118,7 +118,7 @@ def make_site_handler(
             return getattr(connection, "secure", False) or allowed_host(config.host_whitelist, host)
 
         headers = "".join(f"{name}: {value}\r\n" for name, value in cors_headers(config.cors, ""))
-        short = ShortWay(world, connection, short_pages, allowed, headers.encode())
+        short = FastPath(world, connection, short_pages, allowed, headers.encode())
         data: bytes | None = first_bytes
         while data is not None:
             data = await short.serve(data)
@@ -140,7 +140,7 @@ def only_http(world: World, handler: Http1Handler) -> Callable[[Connection], Awa
 class _Exchange:
     """One connection."""
 
-    def __init__(self, world: World, connection: Connection, pages: Site, gate: StartupGate | None) -> None:
+    def __init__(self, world: World, connection: Connection, pages: Router, gate: StartupGate | None) -> None:
         self._world = world
         self._connection = connection
         self._pages = pages
@@ -182,7 +182,7 @@ class _Exchange:
         except h11.RemoteProtocolError as problem:
             text = f"400 Bad Request: {_reason(problem)}"
             await self._refuse(plain_error(problem.error_status_hint or 400, text))
-        except Answer as answer:
+        except Response as answer:
             await self._refuse(answer)
         return self._http.our_state is h11.DONE and self._http.their_state is h11.DONE
 
@@ -226,11 +226,11 @@ class _Exchange:
         if moved is not None:
             raise moved
         if self._gate is not None and not await self._gate.admit(request.path):
-            raise Answer(503, [JSON], error_body(int(NOT_READY.code), NOT_READY.message))
+            raise Response(503, [JSON], error_body(int(NOT_READY.code), NOT_READY.message))
         served = gateway is not None and self._pages.config.enable_grpc_gateway
         if gateway is None or not (served and gateway.owns(request.path)) or request.method == "OPTIONS":
             answer = await self._pages.answer(self._world, request)
-            if isinstance(answer, LongAnswer):
+            if isinstance(answer, StreamedResponse):
                 await self._send_bit_by_bit(answer)
             else:
                 await self._send_whole(answer, request)
@@ -272,7 +272,7 @@ class _Exchange:
         if body is None:
             return
         if len(body) == 1 and len(body[0]) <= BUFFER_BYTES:
-            await self._send_whole(Answer(200, [JSON, _FROM_GRPC], body[0]), request)
+            await self._send_whole(Response(200, [JSON, _FROM_GRPC], body[0]), request)
             return
         await self._send(self._response(200, [JSON, _FROM_GRPC, CHUNKED]))
         for piece in body:
@@ -303,7 +303,7 @@ class _Exchange:
             return
         body = error_body(failure.code, failure.message)
         if not failure.from_service or (self._http.their_http_version or b"") < b"1.1":
-            await self._send_whole(Answer(status, [JSON], body), request)
+            await self._send_whole(Response(status, [JSON], body), request)
             return
         # The gateway announces a trailer here, which makes the body chunked.
         headers = [JSON, ("Trailer", "Grpc-Trailer-Content-Type"), CHUNKED]
@@ -356,7 +356,7 @@ class _Exchange:
                 await write(stream_error_body(failure.code, failure.message))
             await socket.close()
 
-    async def _send_bit_by_bit(self, answer: LongAnswer) -> None:
+    async def _send_bit_by_bit(self, answer: StreamedResponse) -> None:
         """The head at once, the body as it comes."""
         head = self._response(answer.status, [*answer.headers, CHUNKED])
         try:
@@ -411,7 +411,7 @@ class _Exchange:
         self._left = True
         scope.cancel()
 
-    async def _send_whole(self, answer: Answer, request: Request) -> None:
+    async def _send_whole(self, answer: Response, request: Request) -> None:
         headers = answer.headers
         if answer.status != 204 and CHUNKED not in headers:
             headers = [*headers, ("Content-Length", str(len(answer.body)))]
@@ -424,7 +424,7 @@ class _Exchange:
             data += self._http.send(h11.EndOfMessage()) or b""
         await self._send_parts(data)
 
-    async def _refuse(self, answer: Answer) -> None:
+    async def _refuse(self, answer: Response) -> None:
         """Answer a request that is not served; the connection ends when its body was not read."""
         if self._http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return

@@ -14,10 +14,10 @@ from tercet.net.world import Probe
 
 from ..gateway.json_codec import dumps
 
-__all__ = ["LogLevelRefused", "set_log_level", "variables"]
+__all__ = ["InvalidLogLevel", "set_log_level", "variables"]
 
 
-class LogLevelRefused(ValueError):
+class InvalidLogLevel(ValueError):
     """The body of a request names no level."""
 
 
@@ -42,15 +42,15 @@ def variables(node: Any) -> bytes:
 def set_log_level(probe: Probe, body: bytes) -> None:
     """Log from the level on that the body names, ``{"Level":"DEBUG"}``.
 
-    Raises ``LogLevelRefused``; a probe without levels of its own is left as it is.
+    Raises ``InvalidLogLevel``; a probe without levels of its own is left as it is.
     """
     try:
         asked = msgspec.json.decode(body, type=_Level).Level
     except (msgspec.DecodeError, RecursionError):
-        raise LogLevelRefused("Invalid json body") from None
+        raise InvalidLogLevel("Invalid json body") from None
     level = asked.lower()
     if level not in LEVELS:
-        raise LogLevelRefused(f"Invalid log level {asked}")
+        raise InvalidLogLevel(f"Invalid log level {asked}")
     change = getattr(probe, "set_log_level", None)
     if change is not None:
         change(level)

@@ -2,7 +2,7 @@
 
 Scripts and services send the same few headers again and again, so a block of headers is read once for each
 connection and then recognised by its bytes; no parser runs, and no task waits for an answer. So is a whole
-head, request line and all, if its page says how to answer the next one (``ShortRequest.again``). Whatever is
+head, request line and all, if its page says how to answer the next one (``FastRequest.again``). Whatever is
 out of the ordinary (another version, a body in chunks, a header that asks for something, a page that is not
 served here) is left to the long way, ``http``, request by request.
 """
@@ -23,7 +23,14 @@ from tercet.net.world import Connection, World
 from ..loopback_call import metadata_of
 
 __all__ = [
-    "BUFFER_BYTES", "SENT_BYTES", "Keep", "Promise", "Reply", "ShortPages", "ShortRequest", "ShortWay",
+    "BUFFER_BYTES",
+    "SENT_BYTES",
+    "FastHandler",
+    "FastPath",
+    "FastRequest",
+    "Keep",
+    "Promise",
+    "Reply",
 ]  # fmt: skip
 
 #: Larger requests take the long way.
@@ -65,7 +72,7 @@ _PLAIN: Final = frozenset(
 )  # fmt: skip
 
 
-class ShortRequest:
+class FastRequest:
     """A request: method, path and query as they came, and the body.
 
     ``metadata``: see ``inner_call.metadata_of``. ``reply_in_pieces``: for a body that takes long to make.
@@ -98,10 +105,10 @@ class ShortRequest:
         self.promise = promise
 
 
-class ShortPages(Protocol):
+class FastHandler(Protocol):
     """What can be asked on the short way."""
 
-    def take(self, request: ShortRequest, reply: Reply) -> bool:
+    def take(self, request: FastRequest, reply: Reply) -> bool:
         """Answer a request with ``reply``, now or later; False: it must take the long way."""
 
 
@@ -143,7 +150,7 @@ def _escaped(data: bytes) -> bytes:
     return data if line.isascii() else _NOT_ASCII.sub(lambda one: b"%%%02X" % ord(one[0]), line) + end + rest
 
 
-class ShortWay:
+class FastPath:
     """One connection.
 
     Args:
@@ -155,7 +162,7 @@ class ShortWay:
         self,
         world: World,
         connection: Connection,
-        pages: ShortPages,
+        pages: FastHandler,
         allowed: Callable[[str], bool],
         headers: bytes,
     ) -> None:
@@ -267,7 +274,7 @@ class ShortWay:
         size = end + 4 + head.length
         if size > len(data):
             return -1 if size > REQUEST_BYTES_MAX else 0
-        request = ShortRequest(
+        request = FastRequest(
             line[0], line[1], head, data[end + 4 : size], self._reply_in_pieces, self._promise
         )
         self._answered = False

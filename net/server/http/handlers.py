@@ -21,21 +21,21 @@ from ..gateway.gateway import SINCE_3_5, Gateway
 from ..gateway.json_codec import dumps
 from ..node_metrics import node_samples
 from ..startup_gate import StartupGate
-from .debug import LogLevelRefused, set_log_level, variables
-from .fast_path import ShortPages
+from .debug import InvalidLogLevel, set_log_level, variables
+from .fast_path import FastHandler
 from .health import CHECKS, HealthChecks, health_body
 
 __all__ = [
     "CHUNKED",
     "JSON",
     "TEXT",
-    "Answer",
+    "Handlers",
     "Headers",
-    "LongAnswer",
-    "Pages",
+    "MetricsHandler",
     "Request",
-    "ScrapePages",
-    "Site",
+    "Response",
+    "Router",
+    "StreamedResponse",
     "plain_error",
 ]
 
@@ -49,7 +49,7 @@ CHUNKED: Final = ("Transfer-Encoding", "chunked")
 _NO_SNIFF: Final = ("X-Content-Type-Options", "nosniff")
 
 
-class Answer(Exception):
+class Response(Exception):
     """A whole response, raised from wherever it is known."""
 
     def __init__(self, status: int, headers: Headers, body: bytes = b"") -> None:
@@ -59,7 +59,7 @@ class Answer(Exception):
         self.body = body
 
 
-class LongAnswer(Answer):
+class StreamedResponse(Response):
     """A response whose body comes bit by bit.
 
     Args:
@@ -74,9 +74,9 @@ class LongAnswer(Answer):
         self.end = end
 
 
-def plain_error(status: int, text: str, extra: Headers | None = None) -> Answer:
+def plain_error(status: int, text: str, extra: Headers | None = None) -> Response:
     """A page of text alone; ``extra``: headers before its own."""
-    return Answer(status, [*(extra or []), TEXT, _NO_SNIFF], f"{text}\n".encode())
+    return Response(status, [*(extra or []), TEXT, _NO_SNIFF], f"{text}\n".encode())
 
 
 class Request:
@@ -95,7 +95,7 @@ class Request:
         self.body = b""
 
 
-class Site(Protocol):
+class Router(Protocol):
     """What is served on a port: pages, and perhaps a gateway."""
 
     @property
@@ -104,18 +104,18 @@ class Site(Protocol):
     @property
     def config(self) -> MemberConfig: ...
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         """The response to anything but a gateway call."""
 
 
-class V2Pages(ShortPages, Protocol):
+class V2Handlers(FastHandler, Protocol):
     """The pages of API 2."""
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         """The response to a request below ``/v2/``."""
 
 
-class Pages:
+class Handlers:
     """What there is to see, and the gateway."""
 
     def __init__(
@@ -123,7 +123,7 @@ class Pages:
         node: Any,
         config: MemberConfig,
         methods: Methods | None,
-        v2: V2Pages | None = None,
+        v2: V2Handlers | None = None,
         gate: StartupGate | None = None,
     ) -> None:
         self._node = node
@@ -131,7 +131,7 @@ class Pages:
         self.config = config
         self._health = HealthChecks(node, gate)
         console: Any = getattr(methods, "console", None)
-        self._console: Callable[[World, Request], Awaitable[Answer]] | None = console and console.answer
+        self._console: Callable[[World, Request], Awaitable[Response]] | None = console and console.answer
         self._metrics: Metrics | None = None
         self._scrapes = 0  # under way
         streams = config.max_concurrent_streams
@@ -139,13 +139,13 @@ class Pages:
         newer = SINCE_3_5 if config.reported_version.startswith("3.4.") else ()
         self.gateway = Gateway(methods, max_calls=bound, left_out=newer) if methods is not None else None
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         """The response to anything but a gateway call."""
         path = request.path
         if self.gateway is None:
             return self._peer_page(request)
         if request.method == "OPTIONS":
-            return Answer(200, [])
+            return Response(200, [])
         if self._v2 is not None and path.startswith("/v2/"):
             return await self._v2.answer(world, request)
         if path == "/version":
@@ -156,7 +156,7 @@ class Pages:
             return await self._metrics_page(world)
         if path == "/debug/vars":
             headers = [("Content-Type", "application/json; charset=utf-8"), CHUNKED]
-            return Answer(200, headers, variables(self._node))
+            return Response(200, headers, variables(self._node))
         if path == "/config/local/log":
             return self._log_level_page(world, request)
         head, _, check = path[1:].partition("/")
@@ -166,7 +166,7 @@ class Pages:
             return await self._console(world, request)
         return plain_error(404, "404 page not found")
 
-    def _peer_page(self, request: Request) -> Answer:
+    def _peer_page(self, request: Request) -> Response:
         if request.path == "/version":
             return self._version(request)
         if request.path == "/members":
@@ -180,17 +180,17 @@ class Pages:
                 for row in self._node.members()
             ]
             cluster = ("X-Etcd-Cluster-Id", f"{self._node.cluster_id:x}")
-            return Answer(200, [JSON, cluster], dumps(rows).encode() + b"\n")
+            return Response(200, [JSON, cluster], dumps(rows).encode() + b"\n")
         return plain_error(404, "404 page not found")
 
-    def _version(self, request: Request) -> Answer:
+    def _version(self, request: Request) -> Response:
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
         cluster = self._node.machine.cluster_version or "not_decided"
         body = {"etcdserver": self.config.reported_version, "etcdcluster": cluster}
-        return Answer(200, [JSON], dumps(body).encode())
+        return Response(200, [JSON], dumps(body).encode())
 
-    async def _health_page(self, world: World, request: Request) -> Answer:
+    async def _health_page(self, world: World, request: Request) -> Response:
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
         serializable = request.query.get("serializable", [""])[0] == "true"
@@ -200,9 +200,9 @@ class Pages:
         body = health_body(self.config, reason)
         if reason:
             return plain_error(503, body)
-        return Answer(200, [TEXT], body.encode())
+        return Response(200, [TEXT], body.encode())
 
-    async def _checks_page(self, world: World, request: Request, question: str, only: str) -> Answer:
+    async def _checks_page(self, world: World, request: Request, question: str, only: str) -> Response:
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
         names = [name for name in CHECKS[question] if name not in request.query.get("exclude", [])]
@@ -221,8 +221,8 @@ class Pages:
             return plain_error(503, "\n".join([*lines, ""]))
         if "verbose" in request.query:
             lines.append("ok")
-            return Answer(200, [TEXT, _NO_SNIFF], "\n".join(lines).encode() + b"\n")
-        return Answer(200, [TEXT, _NO_SNIFF], b"ok\n")
+            return Response(200, [TEXT, _NO_SNIFF], "\n".join(lines).encode() + b"\n")
+        return Response(200, [TEXT, _NO_SNIFF], b"ok\n")
 
     @staticmethod
     def _count_check(world: World, question: str, name: str, *, well: bool) -> None:
@@ -231,16 +231,16 @@ class Pages:
         status = "success" if well else "error"
         world.probe.count("etcd_server_healthchecks_total", status=status, **of)
 
-    def _log_level_page(self, world: World, request: Request) -> Answer:
+    def _log_level_page(self, world: World, request: Request) -> Response:
         if request.method != "PUT":
             return plain_error(405, "Method Not Allowed", [("Allow", "PUT")])
         try:
             set_log_level(world.probe, request.body)
-        except LogLevelRefused as problem:
-            return Answer(400, [JSON], dumps({"message": str(problem)}).encode())
-        return Answer(204, [])
+        except InvalidLogLevel as problem:
+            return Response(400, [JSON], dumps({"message": str(problem)}).encode())
+        return Response(204, [])
 
-    async def _metrics_page(self, world: World) -> Answer:
+    async def _metrics_page(self, world: World) -> Response:
         metrics = getattr(world.probe, "metrics", None)
         if not isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
             return plain_error(404, "404 page not found")
@@ -254,13 +254,13 @@ class Pages:
             text = await world.compute.run(partial(metrics.render, metrics.gather()))
         finally:
             self._scrapes -= 1
-        return Answer(200, [("Content-Type", CONTENT_TYPE), CHUNKED], text)
+        return Response(200, [("Content-Type", CONTENT_TYPE), CHUNKED], text)
 
 
-class ScrapePages(Pages):
+class MetricsHandler(Handlers):
     """The pages of ``--listen-metrics-urls``."""
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         if request.path == "/metrics":
             return await self._metrics_page(world)
         if request.path == "/health":

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from tercet.net.auth.authenticator import Guard
-from tercet.net.background.lease_expiry import LeaseKeeper
+from tercet.net.auth.authenticator import Authenticator
+from tercet.net.background.lease_expiry import LeaseExpirer
 
 from ...auth.passwords import Passwords
 from ...auth.tokens import open_tokens
@@ -15,14 +15,14 @@ from ...telemetry.metrics import Metrics
 from ...world import World
 from ..call import StreamHandler, UnaryHandler
 from ..console.handler import Console
-from ..read_scheduler import Turns
+from ..read_scheduler import ReadScheduler
 from .auth import AuthService
-from .base import Answers, Member
+from .base import Member, ResponseWriter
 from .cluster import ClusterService, member_list
-from .concurrency import Calls, Contest
+from .concurrency import Handlers, LockQueue
 from .election import ElectionService
 from .health import HealthService
-from .key_waiters import Changes
+from .key_waiters import KeyWaiters
 from .kv import KvService
 from .leader_forwarding import LeaderCalls
 from .learner import guard_streams, guard_unary
@@ -37,7 +37,7 @@ from .reflection import ReflectionService
 from .state_machines import MachineService
 from .watch import WatchService
 
-__all__ = ["Answers", "Member", "Services", "build_methods", "database_bytes", "member_list"]
+__all__ = ["Member", "ResponseWriter", "Services", "build_methods", "database_bytes", "member_list"]
 
 
 class Services:
@@ -48,9 +48,9 @@ class Services:
     """
 
     def __init__(self, node: Member, world: World, config: MemberConfig) -> None:
-        answers = Answers(node)
+        answers = ResponseWriter(node)
         election_timeout = config.election_timeout_ms / 1000
-        self.leases = LeaseKeeper(
+        self.leases = LeaseExpirer(
             world,
             node,
             election_timeout=election_timeout,
@@ -58,7 +58,7 @@ class Services:
         )
         self._leader = LeaderCalls(world, node, timeout=5 + 2 * election_timeout)
         tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
-        guard = Guard(node, tokens, world.clock, client_cert_auth=config.client_tls.client_cert_auth)
+        guard = Authenticator(node, tokens, world.clock, client_cert_auth=config.client_tls.client_cert_auth)
         self._guard = guard
         passwords = Passwords(world, config.bcrypt_cost)
         self.console = Console(world, node, config, guard)
@@ -66,7 +66,7 @@ class Services:
         quota = Quota(node, config.quota_backend_bytes)
         if node.keeper is not None:
             node.keeper.on_commit.append(quota.refresh)
-        self.turns = turns = Turns()
+        self.turns = turns = ReadScheduler()
         kv = KvService(node, answers, guard, quota, turns, max_txn_ops=config.max_txn_ops)
         lease = LeaseService(
             world,
@@ -85,11 +85,11 @@ class Services:
             election_timeout=election_timeout, fragment_bytes=config.max_request_bytes,
         )  # fmt: skip
         self._progress_interval = config.watch_progress_notify_interval
-        self._changes = Changes(node)
+        self._changes = KeyWaiters(node)
         self._health = HealthService()
         if config.stop_grpc_service_on_defrag:
             maintenance.on_defragment = self._health.pause
-        contest = Contest(node, Calls(kv.range, kv.delete_range, kv.txn, lease.grant), self._changes)
+        contest = LockQueue(node, Handlers(kv.range, kv.delete_range, kv.txn, lease.grant), self._changes)
         self._machines = MachineService(world, node, answers, guard, quota)
         unary: dict[str, UnaryHandler] = {
             **kv.unary(),

@@ -16,18 +16,18 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.auth.commands import AUTH_COMMANDS, AUTHENTICATE, encode_authenticate
-from tercet.core.machine import Outcome
+from tercet.core.machine import ApplyResult
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 
 from ...auth.passwords import Passwords
 from ...auth.tokens import TokenProvider
 from ...tasks import Tasks
 from ...world import Probe
 from ..call import UnaryCall, UnaryHandler
-from .base import Answers, Member
+from .base import Member, ResponseWriter
 
 __all__ = ["AuthService"]
 
@@ -45,8 +45,8 @@ class AuthService:
     def __init__(
         self,
         member: Member,
-        answers: Answers,
-        guard: Guard,
+        answers: ResponseWriter,
+        guard: Authenticator,
         passwords: Passwords,
         tokens: TokenProvider,
         probe: Probe,
@@ -148,11 +148,11 @@ class AuthService:
             raise rpc_errors.AUTH_FAILED.with_traceback(None)
         return revision
 
-    async def _replicate(self, call: UnaryCall, payload: bytes) -> Outcome:
+    async def _replicate(self, call: UnaryCall, payload: bytes) -> ApplyResult:
         finished = trio.Event()
-        found: list[Outcome | RpcError] = []
+        found: list[ApplyResult | RpcError] = []
 
-        def done(outcome: Outcome | RpcError) -> None:
+        def done(outcome: ApplyResult | RpcError) -> None:
             found.append(outcome)
             finished.set()
 

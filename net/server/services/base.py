@@ -1,8 +1,8 @@
 """What the services need of the member they run in, and the two things each of them does with it.
 
-``Member`` is the part of ``net.node.node.Node`` that services use. ``Answers`` puts the response header in
-front of bodies and turns outcomes into replies; a waiting call costs one ``functools.partial``, no closure
-and no task.
+``Member`` is the part of ``net.node.node.Node`` that services use. ``ResponseWriter`` puts the response
+header in front of bodies and turns outcomes into replies; a waiting call costs one ``functools.partial``, no
+closure and no task.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Machine, Outcome
+from tercet.core.machine import ApplyResult, Machine
 from tercet.core.members import MemberCommand
 from tercet.core.raft.types import SoftState
 from tercet.core.rpc_errors import RpcError
@@ -20,11 +20,11 @@ from tercet.core.wire.response_header import HeaderPrefix
 from ..call import UnaryCall
 
 if TYPE_CHECKING:
-    from tercet.net.storage.committer import Keeper
+    from tercet.net.storage.committer import Committer
 
-__all__ = ["Answers", "Member", "ProposalDone", "ReadDone"]
+__all__ = ["Member", "ProposalDone", "ReadDone", "ResponseWriter"]
 
-ProposalDone: TypeAlias = Callable[["Outcome | RpcError"], None]
+ProposalDone: TypeAlias = Callable[["ApplyResult | RpcError"], None]
 ReadDone: TypeAlias = Callable[["RpcError | None"], None]
 
 _LONG_BYTES = 256 << 10  # an answer that is not copied into one piece
@@ -39,7 +39,7 @@ class Member(Protocol):
     term: int
     leader_id: int  # 0: none known
     is_learner: bool
-    keeper: Keeper | None  # None: the state is in memory only
+    keeper: Committer | None  # None: the state is in memory only
     database_size: Callable[[], tuple[int, int]]  # bytes on the disk, and how many of them are in use
     on_installed: list[Callable[[int], None]]
     on_soft_state: list[Callable[[SoftState], None]]
@@ -77,7 +77,7 @@ class Member(Protocol):
     async def call_leader(self, method: str, payload: bytes) -> bytes: ...
 
 
-class Answers:
+class ResponseWriter:
     """Replies of one member."""
 
     __slots__ = ("_bare", "_member", "_prefix")
@@ -104,9 +104,9 @@ class Answers:
         else:
             call.reply_in_parts((header, *parts))
 
-    def finish(self, call: UnaryCall, outcome: Outcome | RpcError) -> None:
+    def finish(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
         """Answer a call with what became of its proposal."""
-        if isinstance(outcome, Outcome):
+        if isinstance(outcome, ApplyResult):
             error = outcome.error
             if error is None:
                 if outcome.parts:

@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.members import MemberCommand, MemberView, added_member, added_member_id, list_body
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -26,7 +26,7 @@ from ...address import read_url
 from ...config import MemberConfig
 from ...world import World
 from ..call import UnaryCall, UnaryHandler
-from .base import Answers, Member
+from .base import Member, ResponseWriter
 from .leader_forwarding import LeaderCalls
 
 __all__ = ["ClusterService", "member_list"]
@@ -58,7 +58,7 @@ class ClusterService:
     """``etcdserverpb.Cluster`` of one member. To be made once per node: the leader's half is registered."""
 
     def __init__(
-        self, world: World, member: Member, answers: Answers, leader: LeaderCalls, config: MemberConfig
+        self, world: World, member: Member, answers: ResponseWriter, leader: LeaderCalls, config: MemberConfig
     ) -> None:
         self._clock = world.clock
         self._probe = world.probe
@@ -152,11 +152,11 @@ class ClusterService:
     def _change(self, command: MemberCommand, payload: bytes, call: UnaryCall) -> None:
         self._member.propose_change(command, payload, partial(self._finish, call), call.deadline)
 
-    def _finish(self, call: UnaryCall, outcome: Outcome | RpcError) -> None:
-        error = outcome.error if isinstance(outcome, Outcome) else outcome
+    def _finish(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
+        error = outcome.error if isinstance(outcome, ApplyResult) else outcome
         if error is not None:
             call.fail(error.code, error.message)
-        elif isinstance(outcome, Outcome):
+        elif isinstance(outcome, ApplyResult):
             call.reply(self._answers.header(0) + outcome.body)
 
     def _finish_promotion(self, call: UnaryCall, answer: bytes | RpcError) -> None:
@@ -180,17 +180,17 @@ class ClusterService:
         if self._strict and not _enough(1 + _started(others), 1 + len(others)):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         finished = trio.Event()
-        box: list[Outcome | RpcError] = []
+        box: list[ApplyResult | RpcError] = []
 
-        def done(outcome: Outcome | RpcError) -> None:
+        def done(outcome: ApplyResult | RpcError) -> None:
             box.append(outcome)
             finished.set()
 
         member.propose_change(MemberCommand.PROMOTE, payload, done)
         await finished.wait()
         outcome = box[0]
-        error = outcome.error if isinstance(outcome, Outcome) else outcome
-        if error is not None or not isinstance(outcome, Outcome):
+        error = outcome.error if isinstance(outcome, ApplyResult) else outcome
+        if error is not None or not isinstance(outcome, ApplyResult):
             raise (error or rpc_errors.STOPPED).with_traceback(None)
         return outcome.body
 

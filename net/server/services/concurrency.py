@@ -21,19 +21,19 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..call import UnaryHandler
-from ..loopback_call import HeardCall
+from ..loopback_call import CallbackCall
 from .base import Member
-from .key_waiters import Changes
+from .key_waiters import KeyWaiters
 from .loopback import begin, perform
 
-__all__ = ["SESSION_TTL", "Calls", "Contest", "Entrant", "created_at", "prefix_of"]
+__all__ = ["SESSION_TTL", "Handlers", "LockQueue", "Waiter", "created_at", "prefix_of"]
 
 #: Seconds: the lease of a contender that brings none.
 SESSION_TTL = 60
 
 
 @dataclass(frozen=True, slots=True)
-class Calls:
+class Handlers:
     """The member's own handlers that a contest is made of."""
 
     range: UnaryHandler
@@ -43,7 +43,7 @@ class Calls:
 
 
 @dataclass(frozen=True, slots=True)
-class Entrant:
+class Waiter:
     """One contender's place."""
 
     prefix: bytes
@@ -58,10 +58,10 @@ def prefix_of(name: bytes) -> tuple[bytes, bytes]:
     return name + b"/", name + b"0"
 
 
-class Contest:
+class LockQueue:
     """Locks and elections of one member."""
 
-    def __init__(self, member: Member, calls: Calls, changes: Changes) -> None:
+    def __init__(self, member: Member, calls: Handlers, changes: KeyWaiters) -> None:
         self.calls = calls
         self.changes = changes
         self._member = member
@@ -73,7 +73,7 @@ class Contest:
         request = rpc.LeaseGrantRequest(TTL=SESSION_TTL)
         return (await perform(self.calls.lease_grant, request, rpc.LeaseGrantResponse, metadata)).ID
 
-    async def enter(self, name: bytes, lease: int, value: bytes, metadata: Mapping[str, str]) -> Entrant:
+    async def enter(self, name: bytes, lease: int, value: bytes, metadata: Mapping[str, str]) -> Waiter:
         """Put the contender's key unless it exists, and return the contender's position.
 
         A cancelled call returns immediately. If its put commits later, the key is deleted again, because it
@@ -91,16 +91,16 @@ class Contest:
         )
         finished, cancelled = trio.Event(), False
 
-        def on_finished(call: HeardCall) -> None:
+        def on_finished(call: CallbackCall) -> None:
             finished.set()
             if cancelled and call.error is None:
                 late = rpc.TxnResponse.FromString(call.response)
                 if late.succeeded:
-                    entrant = Entrant(prefix, key, late.header.revision, late.header, None)
+                    entrant = Waiter(prefix, key, late.header.revision, late.header, None)
                     with suppress(RpcError):  # the key then expires with its lease
                         self._withdraw(entrant, metadata)
 
-        call = HeardCall(request.SerializeToString(), metadata, on_finished)
+        call = CallbackCall(request.SerializeToString(), metadata, on_finished)
         self.calls.txn(call)
         try:
             await finished.wait()
@@ -113,11 +113,11 @@ class Contest:
             raise call.error
         response = rpc.TxnResponse.FromString(call.response)
         if response.succeeded:
-            return Entrant(prefix, key, response.header.revision, response.header, None)
+            return Waiter(prefix, key, response.header.revision, response.header, None)
         found = response.responses[0].response_range.kvs[0]
-        return Entrant(prefix, key, found.create_revision, response.header, found.value)
+        return Waiter(prefix, key, found.create_revision, response.header, found.value)
 
-    async def wait_for_turn(self, entrant: Entrant, metadata: Mapping[str, str]) -> rpc.ResponseHeader | None:
+    async def wait_for_turn(self, entrant: Waiter, metadata: Mapping[str, str]) -> rpc.ResponseHeader | None:
         """Wait until no earlier key is left; a contender that is cancelled takes its key away.
 
         Returns:
@@ -149,7 +149,7 @@ class Contest:
         """Make a transaction; raises ``RpcError``."""
         return await perform(self.calls.txn, request, rpc.TxnResponse, metadata)
 
-    def _before(self, entrant: Entrant) -> Record | None:
+    def _before(self, entrant: Waiter) -> Record | None:
         """The key created last before the contender's, None when it is the first.
 
         This member's own state will do: it holds the contender's key, no earlier key can come any more,
@@ -160,11 +160,11 @@ class Contest:
         earlier = [record for record in records if record.create_revision < entrant.revision]
         return max(earlier, key=lambda record: record.create_revision, default=None)
 
-    def _stands(self, entrant: Entrant) -> bool:
+    def _stands(self, entrant: Waiter) -> bool:
         record = self._member.machine.store.latest(entrant.key)
         return record is not None and record.create_revision == entrant.revision
 
-    def _withdraw(self, entrant: Entrant, metadata: Mapping[str, str]) -> None:
+    def _withdraw(self, entrant: Waiter, metadata: Mapping[str, str]) -> None:
         """Have the contender's key deleted, without waiting for it."""
         request = rpc.TxnRequest(
             compare=[created_at(entrant.key, entrant.revision)],

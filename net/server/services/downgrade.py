@@ -10,15 +10,15 @@ from __future__ import annotations
 
 from functools import partial
 
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status, unknown_request
 from tercet.core.versions import minor_version
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 
 from ..call import UnaryCall
-from .base import Answers, Member
+from .base import Member, ResponseWriter
 
 __all__ = ["Downgrades"]
 
@@ -32,7 +32,7 @@ _NOT_UNDER_WAY = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: no infligh
 class Downgrades:
     """The one method."""
 
-    def __init__(self, member: Member, answers: Answers, guard: Guard) -> None:
+    def __init__(self, member: Member, answers: ResponseWriter, guard: Authenticator) -> None:
         self._member = member
         self._answers = answers
         self._guard = guard
@@ -81,8 +81,8 @@ class Downgrades:
             return _INVALID_TARGET
         return _UNDER_WAY if machine.downgrade else None
 
-    def _done(self, call: UnaryCall, outcome: Outcome | RpcError) -> None:
-        error = outcome.error if isinstance(outcome, Outcome) else outcome
+    def _done(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
+        error = outcome.error if isinstance(outcome, ApplyResult) else outcome
         if error is not None:
             call.fail(error.code, error.message)
         else:

@@ -12,8 +12,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import credentials
 
 from ..call import StreamCall, StreamHandler
-from .base import Answers
-from .concurrency import Contest, Entrant, created_at, prefix_of
+from .base import ResponseWriter
+from .concurrency import LockQueue, Waiter, created_at, prefix_of
 from .loopback import perform, serve_one
 
 __all__ = ["ElectionService"]
@@ -24,7 +24,7 @@ _SERVICE = "/v3electionpb.Election"
 class ElectionService:
     """``v3electionpb.Election`` of one member. A campaign withdraws when its client goes."""
 
-    def __init__(self, answers: Answers, contest: Contest) -> None:
+    def __init__(self, answers: ResponseWriter, contest: LockQueue) -> None:
         self._answers = answers
         self._contest = contest
 
@@ -132,7 +132,7 @@ class ElectionService:
         return electionpb.CampaignResponse(header=entrant.header, leader=leader)
 
     async def _replace_value(
-        self, entrant: Entrant, lease: int, value: bytes, metadata: Mapping[str, str]
+        self, entrant: Waiter, lease: int, value: bytes, metadata: Mapping[str, str]
     ) -> None:
         """A contender that came back with another value."""
         leader = electionpb.LeaderKey(key=entrant.key, rev=entrant.revision, lease=lease)

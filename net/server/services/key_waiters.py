@@ -16,13 +16,13 @@ from tercet.core.mvcc.watch_index import WatchIndex
 
 from .base import Member
 
-__all__ = ["Changes", "Range"]
+__all__ = ["KeyWaiters", "Range"]
 
 #: Start and exclusive end; None: unbounded.
 Range = tuple[bytes, "bytes | None"]
 
 
-class Changes:
+class KeyWaiters:
     """The tasks of one member that wait for changes of its store."""
 
     def __init__(self, member: Member) -> None:

@@ -14,19 +14,19 @@ from tercet.core.auth.authorize import check_range as check_range_permission
 from tercet.core.auth.authorize import check_txn as check_txn_permission
 from tercet.core.auth.store import AuthStore
 from tercet.core.auth.values import Identity
-from tercet.core.machine import Command, Machine, Outcome
+from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.evaluate import is_read_only
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.validate import check_delete, check_put, check_range, check_txn
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 from tercet.net.node.cooperative import restarting
 
 from ...storage.quota import Quota, put_cost, txn_cost
 from ..call import UnaryCall, UnaryHandler
-from ..read_scheduler import Turns
-from .base import Answers, Member, ProposalDone
+from ..read_scheduler import ReadScheduler
+from .base import Member, ProposalDone, ResponseWriter
 
 __all__ = ["KvService"]
 
@@ -44,7 +44,14 @@ class KvService:
     """``etcdserverpb.KV`` of one member. ``max_txn_ops`` bounds each list of a transaction."""
 
     def __init__(
-        self, member: Member, answers: Answers, guard: Guard, quota: Quota, turns: Turns, *, max_txn_ops: int
+        self,
+        member: Member,
+        answers: ResponseWriter,
+        guard: Authenticator,
+        quota: Quota,
+        turns: ReadScheduler,
+        *,
+        max_txn_ops: int,
     ) -> None:
         self._turns = turns
         self._quota = quota
@@ -115,7 +122,7 @@ class KvService:
             self._propose(call, Command.COMPACTION, None)
             return
 
-        def done(outcome: Outcome | RpcError) -> None:
+        def done(outcome: ApplyResult | RpcError) -> None:
             keeper.when_scrubbed(partial(self._finish, call, outcome))
 
         self._propose(call, Command.COMPACTION, None, done)
@@ -129,7 +136,9 @@ class KvService:
         member = self._member
         if not member.leader_id and self._answers.refuse_without_leader(call):
             return
-        metadata = call.metadata  # spelled out as in ``Guard.concerns``: this is the busiest line of all
+        metadata = (
+            call.metadata
+        )  # spelled out as in ``Authenticator.concerns``: this is the busiest line of all
         if member.machine.auth.enabled or "token" in metadata or "authorization" in metadata:
             self._guard.propose(call, kind, call.message, done or partial(self._finish, call))
         else:

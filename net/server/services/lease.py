@@ -14,18 +14,18 @@ from tercet.core.auth.authorize import check_keys
 from tercet.core.auth.store import AuthStore
 from tercet.core.auth.values import READ, Identity
 from tercet.core.lease.lessor import MAX_TTL, minimum_ttl
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.authenticator import Guard
-from tercet.net.background.lease_expiry import LeaseKeeper
+from tercet.net.auth.authenticator import Authenticator
+from tercet.net.background.lease_expiry import LeaseExpirer
 
 from ...storage.quota import LEASE_COST, Quota
 from ...world import World
 from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
-from ..read_scheduler import Turns
-from .base import Answers, Member
+from ..read_scheduler import ReadScheduler
+from .base import Member, ResponseWriter
 from .leader_forwarding import LeaderCalls
 
 __all__ = ["LeaseService"]
@@ -40,12 +40,12 @@ class LeaseService:
         self,
         world: World,
         member: Member,
-        answers: Answers,
-        guard: Guard,
-        keeper: LeaseKeeper,
+        answers: ResponseWriter,
+        guard: Authenticator,
+        keeper: LeaseExpirer,
         leader: LeaderCalls,
         quota: Quota,
-        turns: Turns,
+        turns: ReadScheduler,
         *,
         election_timeout_ms: int,
     ) -> None:
@@ -90,7 +90,7 @@ class LeaseService:
         payload = request.SerializeToString()
         self._member.propose(Command.LEASE_GRANT, payload, partial(self._granted, call), call.deadline)
 
-    def _granted(self, call: UnaryCall, outcome: Outcome | RpcError) -> None:
+    def _granted(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
         self._answers.finish(call, outcome)
         self._keeper.notice_grant()
 

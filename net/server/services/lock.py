@@ -9,7 +9,7 @@ from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..call import StreamCall, StreamHandler
-from .concurrency import Contest
+from .concurrency import LockQueue
 from .loopback import perform, serve_one
 
 __all__ = ["LockService"]
@@ -18,7 +18,7 @@ __all__ = ["LockService"]
 class LockService:
     """``v3lockpb.Lock`` of one member. A call that waits withdraws when its client goes."""
 
-    def __init__(self, contest: Contest) -> None:
+    def __init__(self, contest: LockQueue) -> None:
         self._contest = contest
 
     def stream(self) -> dict[str, StreamHandler]:

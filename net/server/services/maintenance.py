@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from tercet.core.machine import Command, Machine, Outcome
+from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.hashing import hash_in_pages, hash_is_long
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.validate import check_compaction
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 from tercet.net.node.cooperative import restarting
 
 from ...config import MemberConfig
 from ...world import World
 from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
-from ..read_scheduler import Turns
-from .base import Answers, Member
+from ..read_scheduler import ReadScheduler
+from .base import Member, ResponseWriter
 from .downgrade import Downgrades
 from .snapshots import Snapshots, open_view
 
@@ -36,7 +36,13 @@ class MaintenanceService:
     """``etcdserverpb.Maintenance`` of one member."""
 
     def __init__(
-        self, world: World, member: Member, answers: Answers, guard: Guard, config: MemberConfig, turns: Turns
+        self,
+        world: World,
+        member: Member,
+        answers: ResponseWriter,
+        guard: Authenticator,
+        config: MemberConfig,
+        turns: ReadScheduler,
     ) -> None:
         self._world = world
         self._member = member
@@ -138,10 +144,10 @@ def _hash_history(machine: Machine, asked: int) -> Steps[tuple[int, bytes]]:
     return newest, rpc.HashKVResponse(hash=hashed, compact_revision=compacted).SerializeToString()
 
 
-def _finish_bare(call: UnaryCall, outcome: Outcome | RpcError) -> None:
+def _finish_bare(call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
     """Answer without a header, as etcd 3.4 does for alarms."""
-    error = outcome.error if isinstance(outcome, Outcome) else outcome
-    if isinstance(outcome, Outcome) and error is None:
+    error = outcome.error if isinstance(outcome, ApplyResult) else outcome
+    if isinstance(outcome, ApplyResult) and error is None:
         call.reply(outcome.body)
     elif error is not None:
         call.fail(error.code, error.message)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tercet.net.background.lease_expiry import LeaseKeeper
+from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.telemetry.metrics import Sample
 
 from .watch_hub import WatchHub
@@ -12,7 +12,7 @@ from .watch_hub import WatchHub
 __all__ = ["service_samples"]
 
 
-def service_samples(hub: WatchHub, leases: LeaseKeeper) -> Iterator[Sample]:
+def service_samples(hub: WatchHub, leases: LeaseExpirer) -> Iterator[Sample]:
     """The present values of one member's watches and renewals."""
     watches = sum(stream.watch_count for stream in hub.streams.values())
     yield Sample("etcd_debugging_mvcc_watch_stream_total", float(len(hub.streams)))

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from tercet.core.rpc_errors import UNREADABLE_TEXT, RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 
 from ..call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
 
@@ -43,17 +43,17 @@ _USERS: Final = frozenset({
 _ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
 
 
-def protect_unary(guard: Guard, handlers: dict[str, UnaryHandler]) -> dict[str, UnaryHandler]:
+def protect_unary(guard: Authenticator, handlers: dict[str, UnaryHandler]) -> dict[str, UnaryHandler]:
     """The handlers by path, refusing who may not call them."""
     return {path: _unary(guard, path, handler) for path, handler in handlers.items()}
 
 
-def protect_streams(guard: Guard, handlers: dict[str, StreamHandler]) -> dict[str, StreamHandler]:
+def protect_streams(guard: Authenticator, handlers: dict[str, StreamHandler]) -> dict[str, StreamHandler]:
     """As ``protect_unary``."""
     return {path: _stream(guard, path, handler) for path, handler in handlers.items()}
 
 
-def _unary(guard: Guard, path: str, handler: UnaryHandler) -> UnaryHandler:
+def _unary(guard: Authenticator, path: str, handler: UnaryHandler) -> UnaryHandler:
     plain = path in _ADMINS_PLAIN
     if not plain and path != _ALARM and path not in _ADMINS | _USERS:
         return handler
@@ -83,7 +83,7 @@ def _serve(handler: UnaryHandler, call: UnaryCall) -> None:
         call.fail(Status.INTERNAL, UNREADABLE_TEXT)
 
 
-def _stream(guard: Guard, path: str, handler: StreamHandler) -> StreamHandler:
+def _stream(guard: Authenticator, path: str, handler: StreamHandler) -> StreamHandler:
     if path not in _ADMINS | _ADMINS_PLAIN:
         return handler
 

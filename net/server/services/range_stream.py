@@ -19,10 +19,10 @@ from tercet.core.mvcc.validate import check_range
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 
 from ..call import StreamCall, StreamHandler
-from .base import Answers, Member
+from .base import Member, ResponseWriter
 
 __all__ = ["RangeStreams"]
 
@@ -33,7 +33,7 @@ _NO_BOUNDS = RpcRejected(Status.UNIMPLEMENTED, "RangeStream does not support rev
 class RangeStreams:
     """The streamed reads of one member."""
 
-    def __init__(self, member: Member, answers: Answers, guard: Guard) -> None:
+    def __init__(self, member: Member, answers: ResponseWriter, guard: Authenticator) -> None:
         self._member = member
         self._answers = answers
         self._guard = guard

@@ -23,7 +23,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ...world import BackendView, World
 from ..call import StreamCall
-from .base import Answers, Member
+from .base import Member, ResponseWriter
 
 __all__ = ["SNAPSHOT_CHUNK_BYTES", "SnapshotView", "Snapshots", "open_view"]
 
@@ -97,7 +97,7 @@ class Snapshots:
         open_view: the state with everything in it that was applied when it is called.
     """
 
-    def __init__(self, world: World, open_view: OpenView, answers: Answers) -> None:
+    def __init__(self, world: World, open_view: OpenView, answers: ResponseWriter) -> None:
         self._world = world
         self._open_view = open_view
         self._answers = answers

@@ -18,18 +18,18 @@ import trio
 from tercet.core.auth.authorize import check_call
 from tercet.core.auth.store import AuthStore
 from tercet.core.auth.values import READ, Identity
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.rpc_errors import MACHINE_CHANGED, RpcError
 from tercet.core.statemachine.batch import CALLS_MAX
-from tercet.core.statemachine.registry import NotEverywhere
+from tercet.core.statemachine.registry import UnsupportedByMembers
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 from tercet.net.storage.quota import Quota
 from tercet.net.world import World
 
 from ..call import UnaryCall, UnaryHandler
-from .base import Answers, Member
+from .base import Member, ResponseWriter
 
 __all__ = ["MachineService"]
 
@@ -44,12 +44,12 @@ _VERSION_FIELD = b"\x78"  # of ``CallRequest``; what follows the client's bytes 
 class _Shared:
     """Requests whose calls are in one entry."""
 
-    def __init__(self, finish: Callable[[_Shared, Outcome | RpcError], None]) -> None:
+    def __init__(self, finish: Callable[[_Shared, ApplyResult | RpcError], None]) -> None:
         self.requests: list[tuple[UnaryCall, int]] = []  # and how many ``Calls`` each has
         self.calls = 0
         self._finish = finish
 
-    def __call__(self, outcome: Outcome | RpcError) -> None:
+    def __call__(self, outcome: ApplyResult | RpcError) -> None:
         """Answer them, with what became of the entry."""
         self._finish(self, outcome)
 
@@ -61,7 +61,9 @@ class _Shared:
 class MachineService:
     """``tercetpb.Machines`` of one member."""
 
-    def __init__(self, world: World, member: Member, answers: Answers, guard: Guard, quota: Quota) -> None:
+    def __init__(
+        self, world: World, member: Member, answers: ResponseWriter, guard: Authenticator, quota: Quota
+    ) -> None:
         self._clock = world.clock
         self._member = member
         self._answers = answers
@@ -100,7 +102,7 @@ class MachineService:
         custom = self._member.machine.custom
         try:
             version = custom.version_for(request)
-        except NotEverywhere as error:
+        except UnsupportedByMembers as error:
             now = self._clock.monotonic()
             until = until or now + WAIT_SECONDS
             if now < until:
@@ -148,7 +150,7 @@ class MachineService:
         shared.join(call, request)
         self._member.propose(Command.MACHINE_CALL, payload, shared)
 
-    def _finish_many(self, shared: _Shared, outcome: Outcome | RpcError) -> None:
+    def _finish_many(self, shared: _Shared, outcome: ApplyResult | RpcError) -> None:
         if isinstance(outcome, RpcError) or outcome.error is not None or len(shared.requests) == 1:
             for call, _ in shared.requests:
                 self._finish(call, partial(self.call_many, call), outcome)
@@ -164,8 +166,8 @@ class MachineService:
             len(call.message), lambda error: call.fail(error.code, error.message)
         )
 
-    def _finish(self, call: UnaryCall, again: Callable[[], None], outcome: Outcome | RpcError) -> None:
-        if isinstance(outcome, Outcome) and outcome.error == MACHINE_CHANGED:
+    def _finish(self, call: UnaryCall, again: Callable[[], None], outcome: ApplyResult | RpcError) -> None:
+        if isinstance(outcome, ApplyResult) and outcome.error == MACHINE_CHANGED:
             again()  # a new version came into force on the way: nothing has happened
         else:
             self._answers.finish(call, outcome)

@@ -29,13 +29,13 @@ from tercet.core.mvcc.store import Store
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.varint import encode_varint
-from tercet.net.auth.authenticator import Guard
+from tercet.net.auth.authenticator import Authenticator
 from tercet.net.node.cooperative import in_turns, restarting
 
 from ...world import World
 from ..call import StreamCall, StreamHandler
-from ..fanout import Crowd
-from .base import Answers, Member
+from ..fanout import Fanout
+from .base import Member, ResponseWriter
 from .watch_hub import WatchHub
 from .watcher import Watcher
 
@@ -67,8 +67,8 @@ class WatchService:
         self,
         world: World,
         member: Member,
-        answers: Answers,
-        guard: Guard,
+        answers: ResponseWriter,
+        guard: Authenticator,
         *,
         election_timeout: float,
         fragment_bytes: int,
@@ -81,7 +81,7 @@ class WatchService:
         self.fragment_bytes = fragment_bytes
         self._last: tuple[Event, bytes] | None = None  # the event told last, as its field of a response
         self.hub = WatchHub(lambda: member.machine.store, member.subscribe)
-        self.crowd = Crowd(_Stream.look)
+        self.crowd = Fanout(_Stream.look)
 
     def event_field(self, event: Event, store: Store) -> bytes:
         """An event as a field of a ``WatchResponse``, without its previous record: most are for many."""

@@ -11,15 +11,15 @@ import msgspec
 
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2 import auth as rules
-from tercet.core.v2.auth import AccessRefused, Role, User
+from tercet.core.v2.auth import PermissionDenied, Role, User
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.core.v2.responses import go_json
 
-from ..http.handlers import JSON, Answer, Headers, Request, plain_error
+from ..http.handlers import JSON, Headers, Request, Response, plain_error
 from .auth import Access
 from .errors import complaint, no_credentials
 
-__all__ = ["AUTH_PATH", "AccessPages"]
+__all__ = ["AUTH_PATH", "AuthHandler"]
 
 AUTH_PATH: Final = "/v2/auth"
 _ATTEMPTS: Final = 10  # to change what others change at the same time
@@ -28,7 +28,7 @@ _CHANGED_MEANWHILE: Final = (Reason.TEST_FAILED, Reason.NODE_EXIST, Reason.KEY_N
 _Asked = TypeVar("_Asked", User, Role)
 
 
-class AccessPages:
+class AuthHandler:
     """The users and roles of one member's API 2.
 
     Args:
@@ -39,7 +39,7 @@ class AccessPages:
         self._access = access
         self._headers: Headers = [JSON, cluster]
 
-    async def answer(self, request: Request) -> Answer:
+    async def answer(self, request: Request) -> Response:
         """The answer to a request whose path is below ``AUTH_PATH``."""
         kind, slash, name = request.path[len(AUTH_PATH) + 1 :].rstrip("/").partition("/")
         if kind not in ("enable", "users", "roles") or (slash and kind == "enable"):
@@ -56,29 +56,29 @@ class AccessPages:
         for _ in range(_ATTEMPTS):
             try:
                 return await handler(request, name)
-            except AccessRefused as refusal:
+            except PermissionDenied as refusal:
                 return complaint(refusal.status, str(refusal), self._headers)
             except RpcError as error:
                 if not isinstance(error, V2Error) or error.reason not in _CHANGED_MEANWHILE:
                     return complaint(500, error.message, self._headers)
         return complaint(409, "auth: changed by others at the same time", self._headers)
 
-    def _say(self, value: Any, status: int = 200) -> Answer:
-        return Answer(status, self._headers, go_json(value) + b"\n")
+    def _say(self, value: Any, status: int = 200) -> Response:
+        return Response(status, self._headers, go_json(value) + b"\n")
 
-    async def _switch(self, request: Request, _: str) -> Answer:
+    async def _switch(self, request: Request, _: str) -> Response:
         tree, on = self._access.tree, self._access.on
         if request.method == "GET":
             return self._say({"enabled": on})
         if (request.method == "PUT") == on:
-            raise AccessRefused(409, "already enabled" if on else "already disabled")
+            raise PermissionDenied(409, "already enabled" if on else "already disabled")
         if not on:
             if rules.find_user(tree, rules.ROOT) is None:
-                raise AccessRefused(409, "No root user available, please create one")
+                raise PermissionDenied(409, "No root user available, please create one")
             if rules.find_role(tree, rules.GUEST) is None:
                 await self._access.put(f"{rules.ROLES}/{rules.GUEST}", rules.GUEST_ROLE, 0)
         await self._access.put(rules.ENABLED, "false" if on else "true", self._index_of(rules.ENABLED))
-        return Answer(200, self._headers)
+        return Response(200, self._headers)
 
     def _index_of(self, path: str) -> int:
         node = self._access.tree.nodes.get(path)
@@ -86,25 +86,25 @@ class AccessPages:
 
     # ---- users
 
-    async def _user(self, request: Request, name: str) -> Answer:
+    async def _user(self, request: Request, name: str) -> Response:
         tree, path = self._access.tree, f"{rules.USERS}/{name}"
         if not name:
             return self._say({"users": [self._shown(one) for one in rules.all_users(tree)] or None})
         before, user = self._index_of(path), rules.find_user(tree, name)
         if request.method == "GET":
             if user is None:
-                raise AccessRefused(404, f"User {name} does not exist.")
+                raise PermissionDenied(404, f"User {name} does not exist.")
             for role in user.roles or ():
                 if rules.find_role(tree, role) is None:
-                    raise AccessRefused(404, f"Role {role} does not exist.")
+                    raise PermissionDenied(404, f"Role {role} does not exist.")
             return self._say(self._shown(name))
         if request.method == "DELETE":
             if self._access.on and name == rules.ROOT:
-                raise AccessRefused(403, "Cannot delete root user while auth is enabled.")
+                raise PermissionDenied(403, "Cannot delete root user while auth is enabled.")
             if user is None:
-                raise AccessRefused(404, f"User {name} does not exist")
+                raise PermissionDenied(404, f"User {name} does not exist")
             await self._access.delete(path)
-            return Answer(200, self._headers)
+            return Response(200, self._headers)
         asked = _read(request, User)
         if asked is None or asked.user != name:
             return complaint(400, _misfit("User", asked), self._headers)
@@ -121,11 +121,11 @@ class AccessPages:
             password = await self._access.hash(asked.password) if asked.password else ""
             return rules.merged_user(user, asked, password)
         if regroups:
-            raise AccessRefused(404, f"User {asked.user} doesn't exist.")
+            raise PermissionDenied(404, f"User {asked.user} doesn't exist.")
         if not asked.password:
-            raise AccessRefused(400, f"Cannot create user {asked.user} with an empty password")
+            raise PermissionDenied(400, f"Cannot create user {asked.user} with an empty password")
         if user is not None:
-            raise AccessRefused(409, f"User {asked.user} already exists.")
+            raise PermissionDenied(409, f"User {asked.user} already exists.")
         roles = asked.roles
         if asked.user == rules.ROOT and rules.ROOT not in (roles or ()):
             roles = [*(roles or ()), rules.ROOT]
@@ -141,35 +141,35 @@ class AccessPages:
 
     # ---- roles
 
-    async def _role(self, request: Request, name: str) -> Answer:
+    async def _role(self, request: Request, name: str) -> Response:
         tree, path = self._access.tree, f"{rules.ROLES}/{name}"
         if not name:
             return self._say({"roles": [rules.find_role(tree, one) for one in rules.all_roles(tree)]})
         before, role = self._index_of(path), rules.find_role(tree, name)
         if request.method == "GET":
             if role is None:
-                raise AccessRefused(404, f"Role {name} does not exist.")
+                raise PermissionDenied(404, f"Role {name} does not exist.")
             return self._say(role)
         if request.method == "DELETE":
             _leave_root_alone(name)
             if role is None:
-                raise AccessRefused(404, f"Role {name} doesn't exist.")
+                raise PermissionDenied(404, f"Role {name} doesn't exist.")
             await self._access.delete(path)
-            return Answer(200, self._headers)
+            return Response(200, self._headers)
         asked = _read(request, Role)
         if asked is None or asked.role != name:
             return complaint(400, _misfit("Role", asked), self._headers)
         _leave_root_alone(name)
         if not _some(asked.grant) and not _some(asked.revoke):
             if role is not None:
-                raise AccessRefused(409, f"Role {name} already exists.")
+                raise PermissionDenied(409, f"Role {name} already exists.")
             created = Role(name, asked.permissions)
             await self._access.put(path, created, 0)
             return self._say(created, 201)
         if not asked.permissions.empty:
             raise _plain(400, "Role JSON contains both permissions and grant/revoke")
         if role is None:
-            raise AccessRefused(404, f"Role {name} doesn't exist.")
+            raise PermissionDenied(404, f"Role {name} doesn't exist.")
         changed = rules.merged_role(role, asked)
         await self._access.put(path, changed, before)
         return self._say(changed)
@@ -181,12 +181,12 @@ def _some(permissions: rules.Permissions | None) -> bool:
 
 def _leave_root_alone(name: str) -> None:
     if name == rules.ROOT:
-        raise AccessRefused(403, f"Cannot modify role {name}: is root role.")
+        raise PermissionDenied(403, f"Cannot modify role {name}: is root role.")
 
 
-def _plain(status: int, text: str) -> AccessRefused:
+def _plain(status: int, text: str) -> PermissionDenied:
     """A refusal in words that do not begin as the others do."""
-    refusal = AccessRefused(status, "")
+    refusal = PermissionDenied(status, "")
     refusal.args = (text,)
     return refusal
 

@@ -6,16 +6,16 @@ from collections.abc import Sequence
 
 from tercet.core.v2.responses import go_json
 
-from ..http.handlers import JSON, Answer
+from ..http.handlers import JSON, Response
 
 __all__ = ["complaint", "no_credentials"]
 
 
-def complaint(status: int, text: str, headers: Sequence[tuple[str, str]] = (JSON,)) -> Answer:
+def complaint(status: int, text: str, headers: Sequence[tuple[str, str]] = (JSON,)) -> Response:
     """Refuse with a message."""
-    return Answer(status, list(headers), go_json({"message": text}))
+    return Response(status, list(headers), go_json({"message": text}))
 
 
-def no_credentials() -> Answer:
+def no_credentials() -> Response:
     """Refuse somebody who is not root."""
     return complaint(401, "Insufficient credentials")

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 import trio
 
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.core.v2.responses import error_json, event_json
@@ -29,13 +29,13 @@ from tercet.core.v2.values import Event, Node, Write
 from tercet.net.node.node import Node as Member
 
 from ...world import World
-from ..http.fast_path import BUFFER_BYTES, Promise, Reply, ShortRequest
-from ..http.handlers import CHUNKED, JSON, Answer, Headers, LongAnswer, Request, plain_error
+from ..http.fast_path import BUFFER_BYTES, FastRequest, Promise, Reply
+from ..http.handlers import CHUNKED, JSON, Headers, Request, Response, StreamedResponse, plain_error
 from .auth import Access
 from .parameters import Form, Read, parse_form, parse_read, parse_write, write_of_value
 from .watch import Watcher, Watchers
 
-__all__ = ["KEYS_PATH", "LONG_NODES", "KeysPages"]
+__all__ = ["KEYS_PATH", "LONG_NODES", "KeysHandler"]
 
 KEYS_PATH: Final = "/v2/keys"
 _METHODS: Final = ("HEAD", "GET", "PUT", "POST", "DELETE")
@@ -53,7 +53,7 @@ LONG_NODES: Final = 5000
 #: An answer before it has headers: status, index of the store, body.
 _Told: TypeAlias = tuple[int, int, bytes]
 _Done: TypeAlias = Callable[[int, int, bytes], None]
-#: See ``ShortRequest.again``.
+#: See ``FastRequest.again``.
 _Again: TypeAlias = Callable[[bytes], bool]
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -61,7 +61,7 @@ _WRITE: Final = Command.V2_WRITE  # Python takes 0.1 µs to find a member of an 
 _NO_FILE: Final = (Node(), b"")
 
 
-class KeysPages:
+class KeysHandler:
     """The keys of one member. Args: ``cluster``: the header that names the cluster."""
 
     def __init__(self, world: World, node: Member, access: Access, cluster: tuple[str, str]) -> None:
@@ -80,7 +80,7 @@ class KeysPages:
 
     # ---- the long way
 
-    async def answer(self, request: Request) -> Answer:
+    async def answer(self, request: Request) -> Response:
         """The answer to a request whose path is ``KEYS_PATH`` or below."""
         method = request.method
         if method not in _METHODS:
@@ -104,7 +104,7 @@ class KeysPages:
         headers = self._headers(index, status < 300)
         if len(body) > BUFFER_BYTES:
             headers.append(CHUNKED)
-        return Answer(status, headers, body)
+        return Response(status, headers, body)
 
     def _headers(self, index: int, done: bool) -> Headers:
         found = [JSON, self._cluster, ("X-Etcd-Index", str(index))]
@@ -146,17 +146,17 @@ class KeysPages:
             listed = partial(_listed, store.tree.copy(), read, self._now())
             return 200, index, await self._compute.run(listed)
 
-    def _wait(self, read: Read) -> Answer:
+    def _wait(self, read: Read) -> Response:
         watcher = self.watchers.enter(
             read.path, recursive=read.recursive, from_index=read.wait_index, once=not read.stream
         )
         headers = self._headers(self._node.machine.v2.index, True)
         tell, leave = partial(_tell, watcher, read.stream), partial(self.watchers.leave, watcher)
-        return LongAnswer(200, headers, tell, leave)
+        return StreamedResponse(200, headers, tell, leave)
 
     # ---- the short way
 
-    def take(self, request: ShortRequest, reply: Reply) -> bool:
+    def take(self, request: FastRequest, reply: Reply) -> bool:
         """Answer a request with ``reply``, now or later; False: it must take the long way."""
         if request.method == b"GET":
             request.again = self._reader(request, reply)
@@ -164,7 +164,7 @@ class KeysPages:
             request.again = self._writer(request, reply)
         return request.again is not None and request.again(request.body)
 
-    def _reader(self, request: ShortRequest, reply: Reply) -> _Again | None:
+    def _reader(self, request: FastRequest, reply: Reply) -> _Again | None:
         """What answers GETs with this head."""
         read = self._reads.get(request.target) or self._learn(request.target)
         if read is None:
@@ -205,7 +205,7 @@ class KeysPages:
             self._reads[target] = read
         return read
 
-    def _writer(self, request: ShortRequest, reply: Reply) -> _Again | None:
+    def _writer(self, request: FastRequest, reply: Reply) -> _Again | None:
         """What carries out writes with this head."""
         method = request.method.decode()
         path, _, search = request.target.decode("latin-1").partition("?")
@@ -324,8 +324,8 @@ class KeysPages:
         error.index = store.index
         return _refusal(error)
 
-    def _written(self, silent: bool, done: _Done, outcome: Outcome | RpcError) -> None:
-        error = outcome.error if isinstance(outcome, Outcome) else outcome
+    def _written(self, silent: bool, done: _Done, outcome: ApplyResult | RpcError) -> None:
+        error = outcome.error if isinstance(outcome, ApplyResult) else outcome
         if error is not None:
             done(*_refusal(error))
             return

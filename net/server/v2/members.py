@@ -21,12 +21,12 @@ from tercet.net.node.node import Node
 
 from ..call import Methods
 from ..gateway.json_errors import json_complaint
-from ..http.handlers import JSON, TEXT, Answer, Request, plain_error
+from ..http.handlers import JSON, TEXT, Request, Response, plain_error
 from ..loopback_call import InnerCall
 from .auth import Access
 from .errors import complaint, no_credentials
 
-__all__ = ["MACHINES_PATH", "MEMBERS_PATH", "MemberPages"]
+__all__ = ["MACHINES_PATH", "MEMBERS_PATH", "MembersHandler"]
 
 MEMBERS_PATH: Final = "/v2/members"
 MACHINES_PATH: Final = "/v2/machines"
@@ -45,7 +45,7 @@ class _Refused(Exception):
         self.status = status
 
 
-class MemberPages:
+class MembersHandler:
     """Args: ``methods``: the services; ``cluster``: the header that names the cluster."""
 
     def __init__(self, node: Node, methods: Methods, access: Access, cluster: tuple[str, str]) -> None:
@@ -55,14 +55,14 @@ class MemberPages:
         self._cluster = cluster
         self._headers = [JSON, cluster]
 
-    def machines(self, request: Request) -> Answer:
+    def machines(self, request: Request) -> Response:
         """All client URLs as one line of text."""
         if request.method not in ("GET", "HEAD"):
             return plain_error(405, "Method Not Allowed", [("Allow", "GET,HEAD")])
         urls = sorted(url for member in self._node.members() for url in member.client_urls)
-        return Answer(200, [TEXT], ", ".join(urls).encode())
+        return Response(200, [TEXT], ", ".join(urls).encode())
 
-    async def answer(self, request: Request) -> Answer:
+    async def answer(self, request: Request) -> Response:
         """The answer to a request whose path is ``MEMBERS_PATH`` or below."""
         if request.method not in _METHODS.split(","):
             return plain_error(405, "Method Not Allowed", [("Allow", _METHODS)])
@@ -80,7 +80,7 @@ class MemberPages:
         except _Refused as refused:
             return complaint(refused.status, str(refused), self._headers)
 
-    def _show(self, name: str) -> Answer:
+    def _show(self, name: str) -> Response:
         node = self._node
         if not name:
             return self._say({"members": [_shown(member) for member in node.members()]})
@@ -91,16 +91,16 @@ class MemberPages:
             raise _Refused(503, "During election")
         return self._say(_shown(leader))
 
-    def _say(self, value: Any, status: int = 200) -> Answer:
-        return Answer(status, self._headers, go_json(value) + b"\n")
+    def _say(self, value: Any, status: int = 200) -> Response:
+        return Response(status, self._headers, go_json(value) + b"\n")
 
-    async def _add(self, request: Request) -> Answer:
+    async def _add(self, request: Request) -> Response:
         urls = _read_urls(request)
         answer = await self._call(request, "MemberAdd", rpc.MemberAddRequest(peerURLs=urls), "")
         added = rpc.MemberAddResponse.FromString(answer).member
         return self._say(_shown(MemberView(added.ID, "", tuple(added.peerURLs))), 201)
 
-    async def _change(self, request: Request, name: str) -> Answer:
+    async def _change(self, request: Request, name: str) -> Response:
         try:
             member_id = int(name, 16)
         except ValueError:
@@ -114,7 +114,7 @@ class MemberPages:
             if member_id in self._node.machine.members.removed:
                 raise _Refused(410, f"Member permanently removed: {name}")
             await self._call(request, "MemberRemove", rpc.MemberRemoveRequest(ID=member_id), name)
-        return Answer(204, [self._cluster])
+        return Response(204, [self._cluster])
 
     async def _call(self, request: Request, method: str, message: Message, name: str) -> bytes:
         """Have the Cluster service do it; its response, or the refusal in the words of API 2."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import trio
 
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.values import Event, Write
 from tercet.net.node.node import Node
@@ -27,8 +27,8 @@ async def write(node: Node, request: Write) -> tuple[Event, int]:
     done: list[tuple[Event, int]] = []
     failed: list[RpcError] = []
 
-    def finish(outcome: Outcome | RpcError) -> None:
-        error = outcome.error if isinstance(outcome, Outcome) else outcome
+    def finish(outcome: ApplyResult | RpcError) -> None:
+        error = outcome.error if isinstance(outcome, ApplyResult) else outcome
         if error is None:  # called before anything else is applied: the event is the newest
             store = node.machine.v2
             done.append((store.newest, store.index))

@@ -14,19 +14,19 @@ from tercet.net.telemetry.metrics import Metrics
 from tercet.net.world import World
 
 from ..call import Methods
-from ..http.fast_path import Reply, ShortRequest
-from ..http.handlers import Answer, Request, plain_error
+from ..http.fast_path import FastRequest, Reply
+from ..http.handlers import Request, Response, plain_error
 from .auth import Access
-from .auth_handler import AUTH_PATH, AccessPages
-from .keys import KEYS_PATH, KeysPages
-from .members import MACHINES_PATH, MEMBERS_PATH, MemberPages
+from .auth_handler import AUTH_PATH, AuthHandler
+from .keys import KEYS_PATH, KeysHandler
+from .members import MACHINES_PATH, MEMBERS_PATH, MembersHandler
 from .metrics import v2_samples
-from .stats import STATS_PATH, StatsPages
+from .stats import STATS_PATH, StatsHandler
 
-__all__ = ["V2Site"]
+__all__ = ["V2Router"]
 
 
-class V2Site:
+class V2Router:
     """API 2 of one member. ``run`` must be running on every member, also where the pages are not served."""
 
     def __init__(
@@ -41,10 +41,10 @@ class V2Site:
         self._expiry = V2Expiry(world, node)
         access = Access(node, Passwords(world, config.bcrypt_cost))
         cluster = ("X-Etcd-Cluster-Id", f"{node.cluster_id:x}")
-        self._keys = KeysPages(world, node, access, cluster)
-        self._users = AccessPages(access, cluster)
-        self._members = MemberPages(node, methods, access, cluster)
-        self._stats = StatsPages(world, node, config.name, self._keys.watchers, peers, server)
+        self._keys = KeysHandler(world, node, access, cluster)
+        self._users = AuthHandler(access, cluster)
+        self._members = MembersHandler(node, methods, access, cluster)
+        self._stats = StatsHandler(world, node, config.name, self._keys.watchers, peers, server)
         metrics = getattr(world.probe, "metrics", None)
         if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
             metrics.add_source(lambda: v2_samples(node.machine.v2, self._keys.watchers, self._keys.received))
@@ -52,11 +52,11 @@ class V2Site:
             node.subscribe_v2(lambda events, _: self._keys.watchers.tell(events))
             node.on_installed.append(lambda _: self._keys.watchers.catch_up())
 
-    def take(self, request: ShortRequest, reply: Reply) -> bool:
-        """As in ``ShortPages``."""
+    def take(self, request: FastRequest, reply: Reply) -> bool:
+        """As in ``FastHandler``."""
         return request.target.startswith(b"/v2/keys/") and self._keys.take(request, reply)
 
-    async def answer(self, world: World, request: Request) -> Answer:
+    async def answer(self, world: World, request: Request) -> Response:
         """The response to a request below ``/v2/``."""
         path = request.path
         if _is_below(path, KEYS_PATH):

@@ -14,11 +14,11 @@ from tercet.net.peers.v2_stats import Traffic
 from ...peers.server import PeerServer
 from ...peers.transport import Peer, Peers
 from ...world import World
-from ..http.handlers import JSON, Answer, Request, plain_error
+from ..http.handlers import JSON, Request, Response, plain_error
 from .errors import complaint
 from .watch import Watchers
 
-__all__ = ["STATS_PATH", "StatsPages"]
+__all__ = ["STATS_PATH", "StatsHandler"]
 
 STATS_PATH: Final = "/v2/stats"
 _STORE: Final = (
@@ -28,7 +28,7 @@ _STORE: Final = (
 )  # fmt: skip
 
 
-class StatsPages:
+class StatsHandler:
     """The statistics of the member ``name``."""
 
     def __init__(
@@ -49,7 +49,7 @@ class StatsPages:
             self._leader = soft_state.leader_id
             self._led_since = self._clock.wall()
 
-    def answer(self, request: Request) -> Answer:
+    def answer(self, request: Request) -> Response:
         """The answer to a request whose path is below ``STATS_PATH``."""
         pages = {"self": self._self, "leader": self._followers, "store": self._store}
         page = pages.get(request.path[len(STATS_PATH) + 1 :])
@@ -59,7 +59,7 @@ class StatsPages:
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
         if page == self._followers and not self._node.is_leader:
             return complaint(403, "not current leader")
-        return Answer(200, [JSON], go_json(page()))
+        return Response(200, [JSON], go_json(page()))
 
     def _self(self) -> dict[str, Any]:
         node, now = self._node, self._clock.wall()

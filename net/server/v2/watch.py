@@ -17,7 +17,7 @@ from tercet.core.v2.responses import event_json
 from tercet.core.v2.store import V2Store
 from tercet.core.v2.values import Event
 
-from ..fanout import Crowd
+from ..fanout import Fanout
 
 __all__ = ["EVENTS_WAITING_MAX", "Watcher", "Watchers"]
 
@@ -92,7 +92,7 @@ class Watchers:
         self.count = 0
         self.entered = 0  # since the start
         self._told = store().index  # the index up to which everybody was told
-        self._crowd = Crowd(Watcher.tell)
+        self._crowd = Fanout(Watcher.tell)
         self.run = self._crowd.run
 
     def enter(self, path: str, *, recursive: bool, from_index: int, once: bool) -> Watcher:

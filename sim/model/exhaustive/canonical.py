@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from .node_states import Cells
+from .node_states import NodeStates
 
-__all__ = ["Shapes", "State"]
+__all__ = ["Canonicalizer", "State"]
 
 State = tuple[int, ...]  # budget, history, cells
 
 
-class Shapes:
+class Canonicalizer:
     """Renames states: nodes are ordered by their cells' families; where these tie the least wins."""
 
-    def __init__(self, cells: Cells) -> None:
+    def __init__(self, cells: NodeStates) -> None:
         tables = cells.tables
         self._cells = cells
         self._tables = tables

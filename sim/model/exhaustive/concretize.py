@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from tercet.core.raft import Config, Message
 
 from .moves import carry_out
-from .node_model import Local, Outcome, born, digest_of
-from .scope import How, Kind, Move, Scope
+from .node_model import NodeModel, StepResult, born, digest_of
+from .scope import IoMode, Kind, Move, Scope
 
 __all__ = ["explicit", "first_config"]
 
@@ -71,7 +71,7 @@ class _Run:
         self._answer(place, [each for each in self.sources if each.to == move.node or each in outcome.sent])
         return move
 
-    def _outcome(self, move: Move) -> Outcome | None:
+    def _outcome(self, move: Move) -> StepResult | None:
         found = carry_out(self.scope, self.nodes[move.node], move)
         return next((each for each in found if each.how == move.how), None)
 
@@ -85,7 +85,7 @@ class _Run:
                     continue
                 move = Move(Kind.DELIVER, message.to, message)
                 outcome = self._outcome(move)
-                if outcome is None or outcome.how != How.DONE or not _leaves(local, outcome):
+                if outcome is None or outcome.how != IoMode.DONE or not _leaves(local, outcome):
                     continue
                 for answer in outcome.sent:
                     if answer not in self.sources:
@@ -124,12 +124,12 @@ class _Run:
         self.needed.append(source)
 
 
-def _leaves(local: Local, outcome: Outcome) -> bool:
+def _leaves(local: NodeModel, outcome: StepResult) -> bool:
     """Whether the outcome leaves the node as it was."""
     unseen = outcome.fact is None and outcome.broken is None
     return unseen and digest_of(outcome.local) == digest_of(local)
 
 
-def _deed(outcome: Outcome | None) -> object:
+def _deed(outcome: StepResult | None) -> object:
     """What an outcome comes to, for comparisons."""
     return None if outcome is None else (digest_of(outcome.local), outcome.sent, outcome.broken)

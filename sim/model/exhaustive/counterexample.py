@@ -18,9 +18,9 @@ from tercet.sim.checkers.invariants import Violation
 
 from .concretize import explicit, first_config
 from .moves import carry_out
-from .node_model import Local, Outcome, Steps, silent
+from .node_model import NodeModel, StepResult, Steps, silent
 from .observations import History, logs_agree, match_is_true, remember, with_read
-from .scope import How, Kind, Move, Scope, describe_move
+from .scope import IoMode, Kind, Move, Scope, describe_move
 from .search import Finding, Search
 
 __all__ = ["Replayed", "moves_of", "replay_moves"]
@@ -37,7 +37,7 @@ def moves_of(search: Search, finding: Finding) -> tuple[Move, ...]:
     known, state = 0, search.first()  # at first all nodes are alike: any naming will do
     moves = []
     for place, label in enumerate(finding.labels):
-        kind, how, twice = Kind(label & 15), How(label >> 4 & 7), bool(label & 1 << 7)
+        kind, how, twice = Kind(label & 15), IoMode(label >> 4 & 7), bool(label & 1 << 7)
         position, argument = label >> 8 & 255, label >> 16
         back = tables.inverse[known]
         node = tables.renamings[back][position + 1]
@@ -74,12 +74,12 @@ class _Cluster:
         header = Header(program="tercet sim explore", world="explored", members=members, comment=comment)
         self.chunks = [self.encoder.begin(header)]
         self.now_ns = 0
-        self.nodes: dict[int, Local] = {}
+        self.nodes: dict[int, NodeModel] = {}
         self.sent: dict[Message, Message] = {}  # as the search knows it -> as it is
         for node in range(1, size + 1):
             config = first_config(scope, node)
             state = restart(config, HardState())
-            self.nodes[node] = Local(config, state, HardState(), empty_log())
+            self.nodes[node] = NodeModel(config, state, HardState(), empty_log())
             self.record([(None, Effects(), state)])
 
     def record(self, steps: Sequence[tuple[Event | None, Effects, RaftState]]) -> None:
@@ -89,7 +89,7 @@ class _Cluster:
     def move(self, move: Move) -> None:
         """Raises ``Violation`` when the move breaks a rule."""
         self.now_ns += _MOVE_NS
-        kind = "crash" if move.how in (How.LOST, How.TORN) else "client"
+        kind = "crash" if move.how in (IoMode.LOST, IoMode.TORN) else "client"
         if kind == "crash" or move.kind != Kind.DELIVER:
             kind = "other" if move.kind == Kind.CAMPAIGN and kind == "client" else kind
             self.chunks.append(self.encoder.note(self.now_ns, kind, describe_move(move), move.node))
@@ -110,7 +110,7 @@ class _Cluster:
             raise Violation(*outcome.broken)
         self.judge(move.node, outcome)
 
-    def judge(self, moved: int, outcome: Outcome) -> None:
+    def judge(self, moved: int, outcome: StepResult) -> None:
         """Compare what a move has shown with the past; raises ``Violation`` when they differ."""
         fact = outcome.fact
         if fact is None:

@@ -27,19 +27,19 @@ from tercet.sim.checkers.invariants import Violation
 
 from .concretize import first_config
 from .moves import carry_out, possible
-from .node_model import Local, Outcome, born, digest_of, without_hint
-from .observations import Fact, History, logs_agree, match_is_true, remember, with_read
-from .scope import How, Kind, Move, Scope
+from .node_model import NodeModel, StepResult, born, digest_of, without_hint
+from .observations import History, Observation, logs_agree, match_is_true, remember, with_read
+from .scope import IoMode, Kind, Move, Scope
 from .symmetry import Renaming, rename
 
-__all__ = ["Broken", "Effect", "Tables", "is_echo"]
+__all__ = ["Broken", "Effect", "Interner", "is_echo"]
 
 #: how, number of the node afterwards, messages sent, fact or None, rule and story of a violation or None
-Effect = tuple[How, int, tuple[int, ...], int, "Broken | None"]
+Effect = tuple[IoMode, int, tuple[int, ...], int, "Broken | None"]
 Broken = tuple[str, str]
 
 
-class Tables:
+class Interner:
     """All that is known so far about the scope's nodes and messages. Every list is by number."""
 
     def __init__(self, scope: Scope) -> None:
@@ -60,23 +60,23 @@ class Tables:
         ]
         self.inverse = [row.index(0) for row in zip(*self.after, strict=True)]
         self._maps: list[Renaming] = [dict(enumerate(image)) for image in self.renamings]
-        self._representatives: list[Local] = []
+        self._representatives: list[NodeModel] = []
         self._normal: list[tuple[int, ...]] = []  # by class: the least renaming with the same result
         self._node_numbers: dict[bytes, int] = {}
-        self._locals: dict[int, Local] = {}
+        self._locals: dict[int, NodeModel] = {}
         self.kinds: dict[int, tuple[Kind, ...]] = {}
         self.messages: list[Message] = []
         self._message_numbers: dict[Message, int] = {}
         self.renamed_messages: list[list[int]] = [[] for _ in range(self.count)]
         self.receivers: list[int] = []  # position of the receiver, from 0
-        self.facts: list[Fact] = []
-        self._fact_numbers: dict[Fact, int] = {}
+        self.facts: list[Observation] = []
+        self._fact_numbers: dict[Observation, int] = {}
         self.histories: list[History] = []
         self._history_numbers: dict[History, int] = {}
         self._remembered: dict[tuple[int, int], int | Broken] = {}
         self._renamed_histories: dict[tuple[int, int], int] = {}
         self._effects: dict[tuple[int, Kind, int], tuple[Effect, ...]] = {}
-        self._in_class: dict[tuple[int, Kind, int], list[Outcome]] = {}
+        self._in_class: dict[tuple[int, Kind, int], list[StepResult]] = {}
         self._plain: dict[int, int] = {}
         self._agree: dict[tuple[int, int], bool] = {}
         self._dead: dict[tuple[int, int, bool], bool] = {}
@@ -91,7 +91,7 @@ class Tables:
         nodes = range(1, self.size + 1)
         return tuple([self.node_number(born(first_config(self.scope, node))) for node in nodes])
 
-    def node_number(self, local: Local) -> int:
+    def node_number(self, local: NodeModel) -> int:
         """The number of a node's state; a new class is entered with all its renamings."""
         key = digest_of(local)
         found = self._node_numbers.get(key)
@@ -109,7 +109,7 @@ class Tables:
         self._normal.append(tuple(normal))
         return family * self.count
 
-    def node(self, number: int) -> Local:
+    def node(self, number: int) -> NodeModel:
         """The state with that number."""
         found = self._locals.get(number)
         if found is None:
@@ -143,7 +143,7 @@ class Tables:
                 self.renamed_messages[other][number] = self._message_numbers[image]
         return self._message_numbers[message]
 
-    def fact_number(self, fact: Fact | None) -> int:
+    def fact_number(self, fact: Observation | None) -> int:
         """The number of a fact, -1 for none."""
         if fact is None:
             return -1
@@ -351,7 +351,7 @@ class Tables:
             settled = last_term and over
         if not settled:
             return None
-        effects = [each for each in self.effects(node, Kind.DELIVER, number) if each[0] == How.DONE]
+        effects = [each for each in self.effects(node, Kind.DELIVER, number) if each[0] == IoMode.DONE]
         (_, after, sent, fact, broken), *others = effects
         if others or broken or fact >= 0 or after != node:
             return None
@@ -361,14 +361,14 @@ class Tables:
 def is_echo(effect: Effect, node: int) -> bool:
     """Whether the effect of a delivery at ``node`` is an answer and nothing else."""
     how, after, _, fact, broken = effect
-    return how == How.DONE and after == node and fact < 0 and broken is None
+    return how == IoMode.DONE and after == node and fact < 0 and broken is None
 
 
 def _image(free: Renaming, size: int) -> tuple[int, ...]:
     return tuple([free.get(node, node) for node in range(size + 1)])
 
 
-def _holds(local: Local, request: AppendRequest) -> bool:
+def _holds(local: NodeModel, request: AppendRequest) -> bool:
     """Whether the request brings nothing: what a leader's log agrees with in its term will not be cut off."""
     log, prev = local.disk, request.prev_log_index
     return (
@@ -379,7 +379,7 @@ def _holds(local: Local, request: AppendRequest) -> bool:
     )
 
 
-def _is_dead(message: Message, local: Local, crashes: bool) -> bool:
+def _is_dead(message: Message, local: NodeModel, crashes: bool) -> bool:
     term = local.hard.current_term
     if not isinstance(message, VoteReply | AppendReply | HeartbeatReply) or local.pending:
         return False
@@ -394,7 +394,7 @@ def _is_dead(message: Message, local: Local, crashes: bool) -> bool:
     return role in (Role.FOLLOWER, Role.PRE_CANDIDATE)
 
 
-def _is_spent(request: VoteRequest, local: Local) -> bool:
+def _is_spent(request: VoteRequest, local: NodeModel) -> bool:
     """Whether nothing can come of a request for a vote any more but a refusal, always the same one."""
     hard = local.hard
     if request.term < hard.current_term:
@@ -403,20 +403,20 @@ def _is_spent(request: VoteRequest, local: Local) -> bool:
     return request.term == hard.current_term and given and not request.pre_vote
 
 
-def _without_old_news(request: VoteRequest, local: Local) -> VoteRequest:
+def _without_old_news(request: VoteRequest, local: NodeModel) -> VoteRequest:
     """The request without what it tells of the commit index, if its receiver will always know as much."""
     if request.commit_index > local.hard.commit_index:
         return request
     return replace(request, commit_index=0, commit_term=0)
 
 
-def _only_tells(reply: VoteReply, local: Local) -> bool:
+def _only_tells(reply: VoteReply, local: NodeModel) -> bool:
     """Whether a refused vote can only tell its receiver what is committed: it matters not who says so."""
     refused = not reply.vote_granted and not reply.pre_vote and reply.term == local.hard.current_term
     return refused and local.state.role != Role.CANDIDATE
 
 
-def _tells(refusal: VoteReply, local: Local, crashes: bool) -> bool:
+def _tells(refusal: VoteReply, local: NodeModel, crashes: bool) -> bool:
     """Whether a refused vote may tell a node that more is committed than it will always know."""
     if crashes:
         return refusal.commit_index > local.hard.commit_index

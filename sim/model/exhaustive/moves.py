@@ -13,13 +13,13 @@ from tercet.core.raft.types import (
     TransferLeader,
 )
 
-from .node_model import Local, Outcome, Steps, crashed, happen, resume, sync
-from .scope import How, Kind, Move, Scope
+from .node_model import NodeModel, StepResult, Steps, crashed, happen, resume, sync
+from .scope import IoMode, Kind, Move, Scope
 
 __all__ = ["carry_out", "possible", "wants"]
 
 
-def possible(scope: Scope, local: Local) -> tuple[Kind, ...]:
+def possible(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
     """The events other than deliveries that make sense at this node, whatever the budget."""
     state = local.state
     leads = state.role == Role.LEADER
@@ -49,8 +49,8 @@ def wants(kind: Kind) -> str:
 
 
 def carry_out(
-    scope: Scope, local: Local, move: Move, *, steps: Steps | None = None, only: How | None = None
-) -> list[Outcome]:
+    scope: Scope, local: NodeModel, move: Move, *, steps: Steps | None = None, only: IoMode | None = None
+) -> list[StepResult]:
     """All outcomes of ``move`` at ``local`` (``move.how`` is not looked at); see ``local.happen``."""
     if move.kind == Kind.CRASH:
         return [crashed(local, steps)]

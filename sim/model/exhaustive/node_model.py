@@ -39,12 +39,12 @@ from tercet.core.raft.quorum import configuration_of
 from tercet.sim.checkers.invariants import Violation, check_decided
 
 from ..random.configurations import after_change, quorums_meet
-from .observations import Fact, fact_of
-from .scope import How
+from .observations import Observation, fact_of
+from .scope import IoMode
 
 __all__ = [
-    "Local",
-    "Outcome",
+    "NodeModel",
+    "StepResult",
     "Steps",
     "born",
     "crashed",
@@ -61,7 +61,7 @@ Steps = list[tuple[Event | None, Effects, RaftState]]  # what was stepped, for a
 _Write = tuple[HardState | None, tuple[Entry, ...]]
 
 
-class Local(msgspec.Struct, frozen=True, gc=False):
+class NodeModel(msgspec.Struct, frozen=True, gc=False):
     """One node. ``pending`` and ``held`` are empty unless a slow write is under way."""
 
     config: Config
@@ -73,22 +73,22 @@ class Local(msgspec.Struct, frozen=True, gc=False):
     stalled: bool = False
 
 
-class Outcome(msgspec.Struct, frozen=True, gc=False):
+class StepResult(msgspec.Struct, frozen=True, gc=False):
     """What one event can make of a node."""
 
-    how: How
-    local: Local
+    how: IoMode
+    local: NodeModel
     sent: tuple[Message, ...]
-    fact: Fact | None
+    fact: Observation | None
     broken: tuple[str, str] | None = None  # rule and story of a violation seen at this node alone
 
 
-def born(config: Config) -> Local:
+def born(config: Config) -> NodeModel:
     """A node that starts for the first time."""
-    return Local(config, _plain(restart(config, HardState())), HardState(), empty_log())
+    return NodeModel(config, _plain(restart(config, HardState())), HardState(), empty_log())
 
 
-def digest_of(local: Local) -> bytes:
+def digest_of(local: NodeModel) -> bytes:
     """Equal for two nodes that will always behave alike."""
     parts = (local.hard, local.disk.digest(), local.pending, local.held, local.stalled)
     return state_digest(local.state) + msgspec.msgpack.encode(parts)
@@ -112,7 +112,7 @@ def _plain(state: RaftState) -> RaftState:
     )
 
 
-def without_hint(local: Local) -> Local:
+def without_hint(local: NodeModel) -> NodeModel:
     """A node that will not crash any more: its durable commit hint does not matter."""
     return replace(local, hard=replace(local.hard, commit_index=0))
 
@@ -127,7 +127,7 @@ def silent(message: Message) -> Message:
 class _Run:
     """The steps of one node within one move."""
 
-    def __init__(self, local: Local, strict: bool, steps: Steps | None) -> None:
+    def __init__(self, local: NodeModel, strict: bool, steps: Steps | None) -> None:
         self.before = local
         self.local = local
         self.strict = strict
@@ -194,29 +194,29 @@ class _Run:
             return tuple(self.sent)
         return tuple([silent(message) for message in self.sent])
 
-    def outcome(self, how: How, broken: Violation | None = None) -> Outcome:
+    def outcome(self, how: IoMode, broken: Violation | None = None) -> StepResult:
         faithful = self.steps is not None
         local = self.local if faithful else replace(self.local, state=_plain(self.local.state))
         fact = fact_of(self.before.state, local.state, tuple(self.reads))
         story = None if broken is None else (broken.rule, broken.text)
-        return Outcome(how, local, self.told(), fact, story)
+        return StepResult(how, local, self.told(), fact, story)
 
-    def died(self, how: How, hard: HardState, disk: Log) -> Outcome:
+    def died(self, how: IoMode, hard: HardState, disk: Log) -> StepResult:
         """The outcome when the power fails now."""
         config = self.before.config
         try:
             state = restart(config, hard, disk.entries(1, disk.last_index))
         except ValueError as error:
             broken = ("lost on disk", f"node {config.node_id} cannot start: {error}")
-            return Outcome(how, self.before, self.told(), None, broken)
+            return StepResult(how, self.before, self.told(), None, broken)
         if self.steps is not None:
             self.steps.append((None, Effects(), state))
         else:
             state = _plain(state)
-        return Outcome(how, Local(config, state, hard, disk), self.told(), None)
+        return StepResult(how, NodeModel(config, state, hard, disk), self.told(), None)
 
 
-def _written(local: Local, hard: HardState | None, entries: tuple[Entry, ...]) -> Local:
+def _written(local: NodeModel, hard: HardState | None, entries: tuple[Entry, ...]) -> NodeModel:
     disk = local.disk
     if entries:
         disk = disk.truncated(entries[0].index - 1) if entries[0].index <= disk.last_index else disk
@@ -225,20 +225,20 @@ def _written(local: Local, hard: HardState | None, entries: tuple[Entry, ...]) -
 
 
 def happen(
-    local: Local,
+    local: NodeModel,
     events: tuple[Event, ...],
     *,
     strict: bool = True,
     steps: Steps | None = None,
-    only: How | None = None,
-) -> list[Outcome]:
+    only: IoMode | None = None,
+) -> list[StepResult]:
     """All that can become of ``local`` when ``events`` happen to it, one for each way the disk may answer.
 
     Args:
         steps: filled with each step taken, and states are kept as they are; only with ``only``.
         only: the one outcome wanted.
     """
-    found: list[Outcome] = []
+    found: list[StepResult] = []
     run = _Run(local, strict, steps)
     try:
         effects = run.step(events[0])
@@ -247,13 +247,13 @@ def happen(
             effects = run.step(event)
         run.send(effects.send)
     except Violation as violation:
-        return [run.outcome(How.DONE, violation)]
+        return [run.outcome(IoMode.DONE, violation)]
     writes = effects.hard_state is not None or bool(effects.entries)
     if writes and not run.local.pending:
         found += _failed_writes(run, effects, only)
-    if only in (None, How.DONE):
+    if only in (None, IoMode.DONE):
         found.append(_done(run, effects))
-    if only in (None, How.STALL) and not local.stalled:
+    if only in (None, IoMode.STALL) and not local.stalled:
         stalled = _done(run, effects, stall=True)
         if stalled.local.state.applied_index < stalled.local.state.released_index:
             found.append(stalled)
@@ -266,7 +266,7 @@ def _fork(run: _Run) -> _Run:
     return other
 
 
-def _done(run: _Run, effects: Effects, stall: bool = False) -> Outcome:
+def _done(run: _Run, effects: Effects, stall: bool = False) -> StepResult:
     run = _fork(run)
     if stall:
         run.local = replace(run.local, stalled=True)
@@ -277,36 +277,36 @@ def _done(run: _Run, effects: Effects, stall: bool = False) -> Outcome:
             run.write(effects)
         run.apply()
     except Violation as violation:
-        return run.outcome(How.STALL if stall else How.DONE, violation)
-    return run.outcome(How.STALL if stall else How.DONE)
+        return run.outcome(IoMode.STALL if stall else IoMode.DONE, violation)
+    return run.outcome(IoMode.STALL if stall else IoMode.DONE)
 
 
-def _failed_writes(run: _Run, effects: Effects, only: How | None) -> list[Outcome]:
+def _failed_writes(run: _Run, effects: Effects, only: IoMode | None) -> list[StepResult]:
     found = []
     local = run.local
-    if only in (None, How.LOST):
-        found.append(_fork(run).died(How.LOST, local.hard, local.disk))
+    if only in (None, IoMode.LOST):
+        found.append(_fork(run).died(IoMode.LOST, local.hard, local.disk))
     half = effects.entries[: len(effects.entries) // 2]
-    if only in (None, How.TORN) and (half or (effects.entries and effects.hard_state is not None)):
+    if only in (None, IoMode.TORN) and (half or (effects.entries and effects.hard_state is not None)):
         torn = _written(local, effects.hard_state, half)
-        found.append(_fork(run).died(How.TORN, torn.hard, torn.disk))
-    if only in (None, How.SLOW):
+        found.append(_fork(run).died(IoMode.TORN, torn.hard, torn.disk))
+    if only in (None, IoMode.SLOW):
         slow = _fork(run)
         slow.queue(effects)
         try:
             slow.apply()
-            found.append(slow.outcome(How.SLOW))
+            found.append(slow.outcome(IoMode.SLOW))
         except Violation as violation:
-            found.append(slow.outcome(How.SLOW, violation))
+            found.append(slow.outcome(IoMode.SLOW, violation))
     return found
 
 
-def crashed(local: Local, steps: Steps | None = None) -> Outcome:
+def crashed(local: NodeModel, steps: Steps | None = None) -> StepResult:
     """The power fails between two events; what waits for the disk is lost."""
-    return _Run(local, False, steps).died(How.LOST, local.hard, local.disk)
+    return _Run(local, False, steps).died(IoMode.LOST, local.hard, local.disk)
 
 
-def sync(local: Local, strict: bool = True, steps: Steps | None = None) -> Outcome:
+def sync(local: NodeModel, strict: bool = True, steps: Steps | None = None) -> StepResult:
     """The slow write, and what gathered behind it, is durable."""
     run = _Run(local, strict, steps)
     last: Entry | None = None
@@ -319,19 +319,19 @@ def sync(local: Local, strict: bool = True, steps: Steps | None = None) -> Outco
         if last is not None:
             run.settle(run.step(Persisted(last.index, last.term, run.local.state.current_term)))
     except Violation as violation:
-        return run.outcome(How.DONE, violation)
-    return run.outcome(How.DONE)
+        return run.outcome(IoMode.DONE, violation)
+    return run.outcome(IoMode.DONE)
 
 
-def resume(local: Local, strict: bool = True, steps: Steps | None = None) -> Outcome:
+def resume(local: NodeModel, strict: bool = True, steps: Steps | None = None) -> StepResult:
     """The state machine goes on."""
     run = _Run(local, strict, steps)
     run.local = replace(local, stalled=False)
     try:
         run.apply()
     except Violation as violation:
-        return run.outcome(How.DONE, violation)
-    return run.outcome(How.DONE)
+        return run.outcome(IoMode.DONE, violation)
+    return run.outcome(IoMode.DONE)
 
 
 def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
@@ -369,7 +369,7 @@ def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
         raise Violation("configuration", story)
 
 
-def _check_promise(local: Local, message: Message) -> None:
+def _check_promise(local: NodeModel, message: Message) -> None:
     """A vote or an acknowledgement leaves: what it promises must be on the disk."""
     hard = local.hard
     if type(message) is VoteReply and message.vote_granted and not message.pre_vote:
@@ -384,7 +384,7 @@ def _check_promise(local: Local, message: Message) -> None:
         raise Violation("promise before disk", f"{message} with {hard} and {local.disk.last_index} entries")
 
 
-def _is_durable(local: Local, reply: AppendReply) -> bool:
+def _is_durable(local: NodeModel, reply: AppendReply) -> bool:
     """Whether the disk holds what is acknowledged: not some log of that length, but that very one."""
     index = reply.match_index
     if local.state.current_term != reply.term:  # the log in memory is not that one any more

@@ -11,28 +11,28 @@ What is not searched, because another run that is searched shows the same:
 - Replies that their receiver can never use again: they are taken off the wire.
 - Where messages last, a second copy: one that stays can arrive as often as two. And when to answer a message
   that changes nothing: a reply may stay under way for as long as one likes, so it is sent at once
-  (``Tables.echoes``). What can happen only grows with what is under way.
+  (``Interner.echoes``). What can happen only grows with what is under way.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from .interning import Broken, Effect, Tables, is_echo
-from .scope import How, Kind, budget_unit, full_budget
+from .interning import Broken, Effect, Interner, is_echo
+from .scope import IoMode, Kind, budget_unit, full_budget
 
-__all__ = ["Cells", "Step"]
+__all__ = ["NodeStates", "Step"]
 
 #: label, budget afterwards, cell afterwards, messages that leave, fact or -1, what is broken or None,
 #: context of the read that is asked or 0
 Step = tuple[int, int, int, tuple[int, ...], int, "Broken | None", int]
 
 _HOW_COSTS = {
-    How.DONE: 0,
-    How.LOST: budget_unit("crashes"),
-    How.TORN: budget_unit("crashes"),
-    How.SLOW: budget_unit("slow_writes"),
-    How.STALL: budget_unit("stalls"),
+    IoMode.DONE: 0,
+    IoMode.LOST: budget_unit("crashes"),
+    IoMode.TORN: budget_unit("crashes"),
+    IoMode.SLOW: budget_unit("slow_writes"),
+    IoMode.STALL: budget_unit("stalls"),
 }
 _CRASHES, _DUPLICATES = budget_unit("crashes"), budget_unit("duplicates")
 _KIND_COSTS = {
@@ -49,10 +49,10 @@ _KIND_COSTS = {
 _MANY_MESSAGES = 1 << 24
 
 
-class Cells:
+class NodeStates:
     """All cells found so far; every list is by the number of a cell."""
 
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: Interner) -> None:
         self.tables = tables
         self.nodes: list[int] = []  # the number of its node
         self.families: list[int] = []  # equal for cells that differ by a renaming

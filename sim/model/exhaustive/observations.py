@@ -1,9 +1,9 @@
 """What a move shows to the world, and the history that a state must agree with.
 
 A state of the search is more than its nodes: who has led and what has been committed stays true although
-nobody may remember it. ``History`` is that memory, and ``remember`` checks each new ``Fact`` against it:
-election safety, leader completeness, state machine safety, and reads that are not too old. Log matching and
-the truth of match indexes compare nodes with each other (``logs_agree``, ``match_is_true``).
+nobody may remember it. ``History`` is that memory, and ``remember`` checks each new ``Observation`` against
+it: election safety, leader completeness, state machine safety, and reads that are not too old. Log matching
+and the truth of match indexes compare nodes with each other (``logs_agree``, ``match_is_true``).
 
 Source: Ongaro and Ousterhout 2014, figure 3; thesis 6.4 for reads.
 """
@@ -15,12 +15,21 @@ import msgspec
 from tercet.core.raft import Entry, Log, RaftState, Role
 from tercet.sim.checkers.invariants import Violation
 
-__all__ = ["Fact", "History", "fact_of", "logs_agree", "match_is_true", "remember", "terms_of", "with_read"]
+__all__ = [
+    "History",
+    "Observation",
+    "fact_of",
+    "logs_agree",
+    "match_is_true",
+    "remember",
+    "terms_of",
+    "with_read",
+]
 
 _LEADER = int(Role.LEADER)
 
 
-class Fact(msgspec.Struct, frozen=True, gc=False):
+class Observation(msgspec.Struct, frozen=True, gc=False):
     """What a move of one node has shown."""
 
     term: int  # the node's
@@ -43,7 +52,9 @@ class History(msgspec.Struct, frozen=True, gc=False):
     floors: tuple[tuple[int, int], ...] = ()  # reads asked: context, and what was committed then
 
 
-def fact_of(before: RaftState, after: RaftState, reads: tuple[tuple[int, int], ...] = ()) -> Fact | None:
+def fact_of(
+    before: RaftState, after: RaftState, reads: tuple[tuple[int, int], ...] = ()
+) -> Observation | None:
     """What became known when a node went from ``before`` to ``after``; None: nothing."""
     same_term = before.current_term == after.current_term
     elected = after.role == _LEADER and not (before.role == _LEADER and same_term)
@@ -64,7 +75,7 @@ def fact_of(before: RaftState, after: RaftState, reads: tuple[tuple[int, int], .
     if not (elected or commits or log_changed or matches or reads):
         return None
     terms = terms_of(after.log) if elected else ()
-    return Fact(
+    return Observation(
         after.current_term,
         elected,
         terms,
@@ -88,7 +99,7 @@ def with_read(history: History, context: int) -> History:
     return msgspec.structs.replace(history, floors=(*history.floors, floor))
 
 
-def remember(history: History, fact: Fact) -> History:
+def remember(history: History, fact: Observation) -> History:
     """The history after ``fact``.
 
     Raises:

@@ -13,7 +13,7 @@ import msgspec
 
 from tercet.core.raft import Message
 
-__all__ = ["BUDGETS", "How", "Kind", "Move", "Scope", "budget_unit", "describe_move", "full_budget"]
+__all__ = ["BUDGETS", "IoMode", "Kind", "Move", "Scope", "budget_unit", "describe_move", "full_budget"]
 
 
 class Kind(IntEnum):
@@ -31,7 +31,7 @@ class Kind(IntEnum):
     TRANSFER = 9  # the leader is asked to hand over
 
 
-class How(IntEnum):
+class IoMode(IntEnum):
     """How the disk and the state machine of the node answer the event."""
 
     DONE = 0  # written and applied at once
@@ -108,17 +108,17 @@ class Move(msgspec.Struct, frozen=True, array_like=True):
     kind: Kind
     node: int
     message: Message | None = None
-    how: How = How.DONE
+    how: IoMode = IoMode.DONE
     number: int = 0  # of the proposal, read or change, from 1
     again: bool = False  # the message stays under way, to be delivered once more
 
 
 _DISK = {
-    How.DONE: "",
-    How.SLOW: "; its write is slow",
-    How.LOST: "; the power fails before anything is written, and it restarts",
-    How.TORN: "; the power fails in the middle of the write, and it restarts",
-    How.STALL: "; its state machine stands still",
+    IoMode.DONE: "",
+    IoMode.SLOW: "; its write is slow",
+    IoMode.LOST: "; the power fails before anything is written, and it restarts",
+    IoMode.TORN: "; the power fails in the middle of the write, and it restarts",
+    IoMode.STALL: "; its state machine stands still",
 }
 
 

@@ -19,9 +19,9 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from .canonical import Shapes, State
-from .interning import Tables
-from .node_states import Cells, Step
+from .canonical import Canonicalizer, State
+from .interning import Interner
+from .node_states import NodeStates, Step
 from .observations import History
 from .scope import Scope, budget_unit, full_budget
 from .visited_set import Digests
@@ -93,7 +93,7 @@ class Search:
         progress: Callable[[Progress], None] | None = None,
     ) -> None:
         self.scope = scope
-        self.tables = Tables(scope)
+        self.tables = Interner(scope)
         self.limits = (memory_mb, cpu_seconds, max_states)
         self.progress = progress
         self.transitions = 0
@@ -105,8 +105,8 @@ class Search:
         self._label_numbers: dict[int, int] = {}
         self._next = array("Q")  # the states of the next level, one after the other
         self._width = 2 + self.tables.size  # of a state
-        self.cells = Cells(self.tables)
-        self._shapes = Shapes(self.cells)
+        self.cells = NodeStates(self.tables)
+        self._shapes = Canonicalizer(self.cells)
 
     def run(self) -> Finding:
         """Search until everything is seen, something is broken, or a limit is hit."""
@@ -199,7 +199,7 @@ class Search:
             self._next.extend(state)
 
     def canonical(self, budget: int, history: int, cells: list[int]) -> tuple[int, State]:
-        """See ``Shapes.canonical``."""
+        """See ``Canonicalizer.canonical``."""
         return self._shapes.canonical(budget, history, cells)
 
     def follow(self, state: State, label: int) -> tuple[int, State]:

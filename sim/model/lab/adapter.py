@@ -25,7 +25,7 @@ from tercet.core.raft.state import election_timeout
 from tercet.sim.checkers.invariants import Violation, voted_for
 
 from .messages import from_message, to_entries, to_message
-from .server import AppendEntries, AppendReply, Entry, Letter, Post, RequestVote, Role, Server, VoteReply
+from .server import AppendEntries, AppendReply, Entry, Letter, RequestVote, Role, Server, ServerIo, VoteReply
 
 __all__ = ["LabCore", "WrittenServer"]
 
@@ -33,7 +33,7 @@ __all__ = ["LabCore", "WrittenServer"]
 _STORM = 60_000
 
 #: The class that somebody has written.
-WrittenServer = Callable[[int, tuple[int, ...], Post], Server]
+WrittenServer = Callable[[int, tuple[int, ...], ServerIo], Server]
 
 
 class LabCore:
@@ -101,7 +101,7 @@ class _Life:
         others = tuple([voter for voter in config.voters if voter != config.node_id])
         self._draws = self._clock = self._timeout = 0  # in ticks
         self._restart_clock()
-        post = Post(self._send, self._save, self._restart_clock)
+        post = ServerIo(self._send, self._save, self._restart_clock)
         self._server = server = written(config.node_id, others, post)
         entries = state.log.entries(1, state.log.last_index)
         server.current_term, server.voted_for = state.current_term, state.voted_for or None

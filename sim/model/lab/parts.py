@@ -17,8 +17,8 @@ import msgspec
 
 from ..random.choices import Choices, FixedChoices, RandomChoices
 from ..random.liveness import elect_somebody, finish
-from ..random.schedule import Act, Schedule, Settings
-from ..random.search import Outcome, outcome_of
+from ..random.schedule import ActionKind, Schedule, Settings
+from ..random.search import SearchResult, outcome_of
 from ..random.shrink import shrink
 from ..random.tracing import ScheduleRecorder
 from ..random.world import World
@@ -37,14 +37,14 @@ class Part(msgspec.Struct, frozen=True):
 
     name: str
     title: str
-    acts: frozenset[Act]
+    acts: frozenset[ActionKind]
     end: Callable[[World], None] = finish
 
 
-_CUTS = frozenset((Act.PARTITION, Act.PAUSE, Act.HURRY, Act.PRIORITY))
-_LOG = _CUTS | {Act.PROPOSE}
-_CRASHES = _LOG | {Act.CRASH, Act.CRASH_WRITE, Act.SLOW_WRITE, Act.SLOW_APPLY}
-_LOSSES = _CRASHES | {Act.DROP, Act.DUPLICATE, Act.DELAY}
+_CUTS = frozenset((ActionKind.PARTITION, ActionKind.PAUSE, ActionKind.HURRY, ActionKind.PRIORITY))
+_LOG = _CUTS | {ActionKind.PROPOSE}
+_CRASHES = _LOG | {ActionKind.CRASH, ActionKind.CRASH_WRITE, ActionKind.SLOW_WRITE, ActionKind.SLOW_APPLY}
+_LOSSES = _CRASHES | {ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY}
 PARTS = (
     Part("election", "one leader in a term, and always a next one", _CUTS, elect_somebody),
     Part("log", "what is committed stays, and everybody learns of it", _LOG),
@@ -55,7 +55,7 @@ PARTS = (
 
 def look(
     part: Part, written: WrittenServer, runs: int, progress: Callable[[int], None] = lambda done: None
-) -> Outcome | None:
+) -> SearchResult | None:
     """Play a part so many times; the first run that fails, None: none does."""
     for seed in range(runs):
         settings = _settings(part, seed)
@@ -66,7 +66,7 @@ def look(
     return None
 
 
-def shortest(part: Part, written: WrittenServer, failure: Outcome) -> Outcome:
+def shortest(part: Part, written: WrittenServer, failure: SearchResult) -> SearchResult:
     """The shortest run found that fails as ``failure`` does.
 
     Raises:
@@ -74,7 +74,7 @@ def shortest(part: Part, written: WrittenServer, failure: Outcome) -> Outcome:
     """
     end = time.process_time() + _SHRINKING
 
-    def run(schedule: Schedule) -> Outcome:
+    def run(schedule: Schedule) -> SearchResult:
         if time.process_time() > end:
             return msgspec.structs.replace(failure, rule="")
         return _play(part, written, schedule.settings, FixedChoices(schedule))
@@ -107,15 +107,15 @@ def _settings(part: Part, seed: int) -> Settings:
     return msgspec.structs.replace(
         _PLAIN, seed=seed, nodes=rng.choice((3, 3, 5)), election_ticks=rng.choice((5, 10)),
         latency_us=rng.choice((2_000, 10_000, 20_000)), write_us=rng.choice((400, 2_000, 16_000)),
-        max_append_entries=rng.choice((1, 1024)), strict=seed >= _PATIENT and Act.CRASH in part.acts,
+        max_append_entries=rng.choice((1, 1024)), strict=seed >= _PATIENT and ActionKind.CRASH in part.acts,
     )  # fmt: skip
 
 
-def _play(part: Part, written: WrittenServer, settings: Settings, choices: Choices) -> Outcome:
+def _play(part: Part, written: WrittenServer, settings: Settings, choices: Choices) -> SearchResult:
     return _judged(part, World(settings, choices, core=LabCore(written)))
 
 
-def _judged(part: Part, world: World) -> Outcome:
+def _judged(part: Part, world: World) -> SearchResult:
     with _not_for_ever(world):
         return outcome_of(world, part.end)
 

@@ -84,7 +84,7 @@ class Server:
         match_index: on a leader, by server: up to where that server's log is known to be the leader's.
     """
 
-    def __init__(self, me: int, others: tuple[int, ...], post: Post) -> None:
+    def __init__(self, me: int, others: tuple[int, ...], post: ServerIo) -> None:
         self.me = me
         self.others = others
         self.current_term = 0
@@ -159,7 +159,7 @@ class Server:
         return 2 * count > len(self.others) + 1
 
 
-class Post(NamedTuple):
+class ServerIo(NamedTuple):
     """Who carries out what a server does."""
 
     send: Callable[[int, Letter], None]

@@ -21,41 +21,41 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Change, ChangeKind, TransitionKind
 
-from .schedule import WAITING_ACTS, Act, Deviation, Schedule, Settings, pack_changes
+from .schedule import WAITING_ACTS, Action, ActionKind, Schedule, Settings, pack_changes
 
 __all__ = ["Choices", "FixedChoices", "RandomChoices", "draw_settings"]
 
-_MESSAGE_ACTS = (Act.DROP, Act.DUPLICATE, Act.DELAY)
-_FAULTS = (Act.CRASH, Act.PARTITION, Act.PAUSE, Act.HURRY)
+_MESSAGE_ACTS = (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY)
+_FAULTS = (ActionKind.CRASH, ActionKind.PARTITION, ActionKind.PAUSE, ActionKind.HURRY)
 _GROUPS: dict[int, int] = {  # acts that answer the same question
-    Act.DUPLICATE: Act.DROP,
-    Act.DELAY: Act.DROP,
-    Act.CRASH_WRITE: Act.SLOW_WRITE,
+    ActionKind.DUPLICATE: ActionKind.DROP,
+    ActionKind.DELAY: ActionKind.DROP,
+    ActionKind.CRASH_WRITE: ActionKind.SLOW_WRITE,
 }
 
 
 class Choices(Protocol):
     """Answers of chance. ``nth`` counts, from 0, what begins at one moment on one link or node."""
 
-    taken: list[Deviation]  # all that were answered, in order
+    taken: list[Action]  # all that were answered, in order
     calm: int  # not 0: nothing happens to the next message; whoever sends it counts down instead of asking
 
-    def next_act(self, now: int, leader: int) -> Deviation | None:
+    def next_act(self, now: int, leader: int) -> Action | None:
         """The next act, at a moment after ``now``; None: no more. ``leader`` is 0 when there is none."""
 
-    def elected(self, now: int, leader: int) -> tuple[Deviation, ...]:
+    def elected(self, now: int, leader: int) -> tuple[Action, ...]:
         """Acts that answer an election, at moments after ``now``."""
 
-    def message(self, link: int, now: int, nth: int) -> Deviation | None:
+    def message(self, link: int, now: int, nth: int) -> Action | None:
         """What happens to the message that leaves on a link; None: it arrives after the usual time."""
 
-    def write(self, node: int, now: int) -> Deviation | None:
+    def write(self, node: int, now: int) -> Action | None:
         """What happens to the write that begins; None: it takes the usual time."""
 
-    def apply(self, node: int, now: int, nth: int) -> Deviation | None:
+    def apply(self, node: int, now: int, nth: int) -> Action | None:
         """What happens to the application that begins; None: it takes the usual time."""
 
-    def finale(self, now: int) -> Deviation:
+    def finale(self, now: int) -> Action:
         """Who goes on at the end (a mask of nodes), and whether one follower is cut off from the leader."""
 
 
@@ -114,23 +114,23 @@ def _with_features(plain: Settings, rng: random.Random) -> Settings:
 class RandomChoices:
     """Deviations drawn from the seed, only ``acts``, and recorded in ``taken``."""
 
-    def __init__(self, settings: Settings, acts: Collection[int] = tuple(Act)) -> None:
+    def __init__(self, settings: Settings, acts: Collection[int] = tuple(ActionKind)) -> None:
         self.settings = settings
-        self.taken: list[Deviation] = []
+        self.taken: list[Action] = []
         rng = self._rng = random.Random(f"{settings.seed}/choices")
         self._message_acts = [act for act in _MESSAGE_ACTS if rng.random() < 0.6 and act in acts]
         mean = rng.choice((12, 40, 150))
         self._message_rate = 1.0 / mean if self._message_acts else 0.0
-        self._disk_rate = rng.choice((0.0, 0.02, 0.1)) * (Act.SLOW_WRITE in acts)
+        self._disk_rate = rng.choice((0.0, 0.02, 0.1)) * (ActionKind.SLOW_WRITE in acts)
         self.calm = self._gap(self._message_rate) - 1
         self._until_write = self._gap(self._disk_rate)
         self._until_apply = self._gap(self._disk_rate / 2)
-        nobody_asks = Act.PROPOSE not in acts
+        nobody_asks = ActionKind.PROPOSE not in acts
         faults = [act for act in _FAULTS if (rng.random() < 0.6 or nobody_asks) and act in acts]
         if settings.lease:  # a lease bears clocks that drift, not clocks that jump or stand still
-            faults = [act for act in faults if act not in (Act.PAUSE, Act.HURRY)]
+            faults = [act for act in faults if act not in (ActionKind.PAUSE, ActionKind.HURRY)]
         self._faults = faults
-        self._crashes = Act.CRASH in faults
+        self._crashes = ActionKind.CRASH in faults
         self._fault_share = rng.choice((0.1, 0.25, 0.5)) if faults else 0.0
         if nobody_asks:
             self._fault_share = 1.0
@@ -141,9 +141,11 @@ class RandomChoices:
         self._churn = not settings.pre_vote and not settings.check_quorum and settings.max_append_entries == 1
         self._moments: set[int] = set()  # of acts: no two at once
         self._changes = rng.choice((0.1, 0.3, 0.5)) if 0 < settings.voters < settings.nodes else 0.0
-        self._transfers = 0.0 if self._churn else rng.choice((0.0, 0.0, 0.1, 0.2)) * (Act.TRANSFER in acts)
-        self._reads = (0.35 if self._churn else rng.choice((0.35, 0.35, 0.7))) * (Act.READ in acts)
-        self._planned: list[Deviation] = []  # acts to come, the next one last
+        self._transfers = (
+            0.0 if self._churn else rng.choice((0.0, 0.0, 0.1, 0.2)) * (ActionKind.TRANSFER in acts)
+        )
+        self._reads = (0.35 if self._churn else rng.choice((0.35, 0.35, 0.7))) * (ActionKind.READ in acts)
+        self._planned: list[Action] = []  # acts to come, the next one last
         if not self._churn and rng.random() < 0.3:
             self._plan_priorities()
 
@@ -165,11 +167,11 @@ class RandomChoices:
             return leader
         return self._rng.randint(1, self.settings.nodes)
 
-    def _take(self, deviation: Deviation) -> Deviation:
+    def _take(self, deviation: Action) -> Action:
         self.taken.append(deviation)
         return deviation
 
-    def next_act(self, now: int, leader: int) -> Deviation | None:
+    def next_act(self, now: int, leader: int) -> Action | None:
         rng = self._rng
         at = now + int(rng.expovariate(1.0) * self._act_gap_us)
         if self._planned and self._planned[-1].at <= at:
@@ -183,13 +185,13 @@ class RandomChoices:
             return self._take(self._change(at, leader))
         if self._transfers and rng.random() < self._transfers:
             target = rng.randint(0, self.settings.nodes)
-            return self._take(Deviation(Act.TRANSFER, at, self._node(leader), target))
+            return self._take(Action(ActionKind.TRANSFER, at, self._node(leader), target))
         if rng.random() >= self._fault_share:
-            act = Act.READ if rng.random() < self._reads else Act.PROPOSE
-            return self._take(Deviation(act, at, self._node(leader)))
+            act = ActionKind.READ if rng.random() < self._reads else ActionKind.PROPOSE
+            return self._take(Action(act, at, self._node(leader)))
         return self._take(self._fault(rng.choice(self._faults), at, leader))
 
-    def _plan(self, acts: list[Deviation]) -> None:
+    def _plan(self, acts: list[Action]) -> None:
         self._planned = sorted([*self._planned, *acts], key=lambda act: -act.at)
 
     def _plan_priorities(self) -> None:
@@ -200,13 +202,15 @@ class RandomChoices:
         """
         rng, settings = self._rng, self.settings
         steps = [settings.latency_us * factor for factor in (0, 1, 3, 10, 30, 100)]
-        acts = [Deviation(Act.PRIORITY, 1, node, rng.choice(steps)) for node in range(1, settings.nodes + 1)]
+        acts = [
+            Action(ActionKind.PRIORITY, 1, node, rng.choice(steps)) for node in range(1, settings.nodes + 1)
+        ]
         for _ in range(rng.randint(1, 5)):
             at = rng.randrange(settings.duration_us)
-            acts.append(Deviation(Act.PRIORITY, at, rng.randint(1, settings.nodes), rng.choice(steps)))
+            acts.append(Action(ActionKind.PRIORITY, at, rng.randint(1, settings.nodes), rng.choice(steps)))
         self._plan(acts)
 
-    def _change(self, at: int, leader: int) -> Deviation:
+    def _change(self, at: int, leader: int) -> Action:
         """A change of the configuration, or the first act of a removal, wipe and return."""
         rng, settings = self._rng, self.settings
         where = leader or self._node(leader)
@@ -218,31 +222,31 @@ class RandomChoices:
             return self._return_wiped(at, where, rng.choice(spares))
         if draw < 0.55:
             changes = tuple([self._one_change() for _ in range(rng.randint(2, 3))])
-            return Deviation(Act.CHANGE, at, where, pack_changes(changes), rng.choice((0, 1, 1, 2)))
+            return Action(ActionKind.CHANGE, at, where, pack_changes(changes), rng.choice((0, 1, 1, 2)))
         if draw < 0.6:
-            return Deviation(Act.CHANGE, at, where)
+            return Action(ActionKind.CHANGE, at, where)
         transition = TransitionKind.AUTO if rng.random() < 0.8 else rng.choice((1, 2))
-        return Deviation(Act.CHANGE, at, where, pack_changes((self._one_change(),)), transition)
+        return Action(ActionKind.CHANGE, at, where, pack_changes((self._one_change(),)), transition)
 
     def _one_change(self) -> Change:
         kinds = (ChangeKind.ADD_VOTER, ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)
         return Change(self._rng.choice(kinds), self._rng.randint(1, self.settings.nodes))
 
-    def _grow_behind_a_back(self, at: int, where: int) -> Deviation:
+    def _grow_behind_a_back(self, at: int, where: int) -> Action:
         """One state machine stands still while voters come, one after the other; then somebody campaigns."""
         rng, settings = self._rng, self.settings
         behind = rng.randint(1, settings.voters)
-        acts = [Deviation(Act.STALL, at, behind, 2_000 * rng.choice((100, 300, 1000)))]
+        acts = [Action(ActionKind.STALL, at, behind, 2_000 * rng.choice((100, 300, 1000)))]
         for node in rng.sample(range(1, settings.nodes + 1), settings.nodes):
             at += rng.randint(2, 12) * settings.latency_us
             change = pack_changes((Change(ChangeKind.ADD_VOTER, node),))
-            acts.append(Deviation(Act.CHANGE, at, where, change))
+            acts.append(Action(ActionKind.CHANGE, at, where, change))
         at += rng.randint(0, 12) * settings.latency_us
-        acts.append(Deviation(Act.HURRY, at, behind, 20, rng.randint(0, settings.nodes)))
+        acts.append(Action(ActionKind.HURRY, at, behind, 20, rng.randint(0, settings.nodes)))
         self._plan(acts[1:])
         return acts[0]
 
-    def _return_wiped(self, at: int, where: int, node: int) -> Deviation:
+    def _return_wiped(self, at: int, where: int, node: int) -> Action:
         """A learner comes, is removed, loses its disk and comes again, perhaps to vote."""
         rng, step = self._rng, self.settings.latency_us
         learn = ChangeKind.ADD_LEARNER
@@ -251,9 +255,9 @@ class RandomChoices:
         for kind in kinds:
             change = 0 if kind is None else pack_changes((Change(kind, node),))
             if kind is None:
-                acts.append(Deviation(Act.WIPE, at, node, 2_000 * rng.choice((1, 5, 50))))
+                acts.append(Action(ActionKind.WIPE, at, node, 2_000 * rng.choice((1, 5, 50))))
             else:
-                acts.append(Deviation(Act.CHANGE, at, where, change))
+                acts.append(Action(ActionKind.CHANGE, at, where, change))
             at += rng.randint(2 * step, 40 * step)
         self._plan(acts[1:])
         return acts[0]
@@ -265,7 +269,7 @@ class RandomChoices:
         self._moments.add(at)
         return at
 
-    def elected(self, now: int, leader: int) -> tuple[Deviation, ...]:
+    def elected(self, now: int, leader: int) -> tuple[Action, ...]:
         """Often strike the new leader while its first entries travel, and set up the next candidate."""
         rng = self._rng
         step = self.settings.latency_us
@@ -275,17 +279,17 @@ class RandomChoices:
             return ()
         strike = now + rng.randint(0, 10 * step)
         act = rng.choice(self._faults)
-        if act == Act.HURRY:
-            fault = Deviation(act, self._moment(strike), rng.randint(1, self.settings.nodes), 20)
+        if act == ActionKind.HURRY:
+            fault = Action(act, self._moment(strike), rng.randint(1, self.settings.nodes), 20)
         else:
             fault = self._fault(act, self._moment(strike), leader)
-            if act != Act.PARTITION:
+            if act != ActionKind.PARTITION:
                 fault = replace(fault, node=leader)
         after = self._moment(strike + rng.randint(step, 20 * step))
-        heir = Deviation(Act.HURRY, after, rng.randint(1, self.settings.nodes), 20)
+        heir = Action(ActionKind.HURRY, after, rng.randint(1, self.settings.nodes), 20)
         return self._take(fault), self._take(heir)
 
-    def _coup(self, now: int, leader: int, step: int) -> tuple[Deviation, ...]:
+    def _coup(self, now: int, leader: int, step: int) -> tuple[Action, ...]:
         """Cut the leader off, alone or with one other, and let somebody campaign against it."""
         rng = self._rng
         strike = now + rng.randint(0, 8 * step)
@@ -293,33 +297,33 @@ class RandomChoices:
         if rng.random() < 0.5:
             mask |= 1 << rng.randint(1, self.settings.nodes)
         span = 2_000 * rng.randint(20, 200)
-        cut = Deviation(Act.PARTITION, self._moment(strike), mask, span, rng.choice((0, 0, 1, 2)))
+        cut = Action(ActionKind.PARTITION, self._moment(strike), mask, span, rng.choice((0, 0, 1, 2)))
         after = self._moment(strike + rng.randint(0, 6 * step))
-        heir = Deviation(Act.HURRY, after, rng.randint(1, self.settings.nodes), 20)
+        heir = Action(ActionKind.HURRY, after, rng.randint(1, self.settings.nodes), 20)
         return self._take(cut), self._take(heir)
 
-    def _fault(self, act: Act, at: int, leader: int) -> Deviation:
+    def _fault(self, act: ActionKind, at: int, leader: int) -> Action:
         rng = self._rng
-        if act == Act.CRASH:
+        if act == ActionKind.CRASH:
             down = 2_000 * rng.choice((10, 100, 400, 900))
-            return Deviation(act, at, self._node(leader), down, rng.randint(0, 5))
-        if act == Act.PAUSE:
-            return Deviation(act, at, self._node(leader), 2_000 * rng.randint(20, 700))
-        if act == Act.HURRY:
+            return Action(act, at, self._node(leader), down, rng.randint(0, 5))
+        if act == ActionKind.PAUSE:
+            return Action(act, at, self._node(leader), 2_000 * rng.randint(20, 700))
+        if act == ActionKind.HURRY:
             other = rng.randint(1, self.settings.nodes) if rng.random() < 0.5 else 0
-            return Deviation(act, at, self._node(0), rng.choice((5, 10, 20)), other)
+            return Action(act, at, self._node(0), rng.choice((5, 10, 20)), other)
         nodes = self.settings.nodes
         mask = 1 << self._node(leader)
         for _ in range(rng.randint(0, nodes // 2)):
             mask |= 1 << rng.randint(1, nodes)
-        return Deviation(act, at, mask, 2_000 * rng.randint(50, 1500), rng.choice((0, 0, 0, 1, 2)))
+        return Action(act, at, mask, 2_000 * rng.randint(50, 1500), rng.choice((0, 0, 0, 1, 2)))
 
-    def message(self, link: int, now: int, nth: int) -> Deviation | None:
+    def message(self, link: int, now: int, nth: int) -> Action | None:
         self.calm = self._gap(self._message_rate) - 1
         act = self._rng.choice(self._message_acts)
-        return self._take(Deviation(act, now, link, 0 if act == Act.DROP else self._delay(), nth))
+        return self._take(Action(act, now, link, 0 if act == ActionKind.DROP else self._delay(), nth))
 
-    def write(self, node: int, now: int) -> Deviation | None:
+    def write(self, node: int, now: int) -> Action | None:
         self._until_write -= 1
         if self._until_write:
             return None
@@ -327,37 +331,37 @@ class RandomChoices:
         rng = self._rng
         if self._crashes and rng.random() < 0.5:
             down = 2_000 * rng.choice((1, 5, 50, 400))
-            return self._take(Deviation(Act.CRASH_WRITE, now, node, down, rng.randint(0, 5)))
-        return self._take(Deviation(Act.SLOW_WRITE, now, node, self._delay()))
+            return self._take(Action(ActionKind.CRASH_WRITE, now, node, down, rng.randint(0, 5)))
+        return self._take(Action(ActionKind.SLOW_WRITE, now, node, self._delay()))
 
-    def apply(self, node: int, now: int, nth: int) -> Deviation | None:
+    def apply(self, node: int, now: int, nth: int) -> Action | None:
         self._until_apply -= 1
         if self._until_apply:
             return None
         self._until_apply = self._gap(self._disk_rate / 2)
-        return self._take(Deviation(Act.SLOW_APPLY, now, node, self._delay(), nth))
+        return self._take(Action(ActionKind.SLOW_APPLY, now, node, self._delay(), nth))
 
-    def finale(self, now: int) -> Deviation:
+    def finale(self, now: int) -> Action:
         nodes = self.settings.nodes
         size = self._rng.randint(nodes // 2 + 1, nodes)
         mask = sum(1 << node for node in self._rng.sample(range(1, nodes + 1), size))
         calm = self.settings.pre_vote and self.settings.check_quorum
-        return self._take(Deviation(Act.FINALE, now, mask, 0, int(calm and self._rng.random() < 0.25)))
+        return self._take(Action(ActionKind.FINALE, now, mask, 0, int(calm and self._rng.random() < 0.25)))
 
 
 class FixedChoices:
     """Deviations from a schedule, and nothing else."""
 
     def __init__(self, schedule: Schedule) -> None:
-        self.taken: list[Deviation] = list(schedule.deviations)
+        self.taken: list[Action] = list(schedule.deviations)
         self.calm = 0
-        self._acts: list[Deviation] = []
-        self._waiting: dict[tuple[int, int], list[Deviation]] = {}  # by group and link or node, next one last
-        self._finale: Deviation | None = None
+        self._acts: list[Action] = []
+        self._waiting: dict[tuple[int, int], list[Action]] = {}  # by group and link or node, next one last
+        self._finale: Action | None = None
         self._nodes = schedule.settings.nodes
         for deviation in schedule.deviations:
             act = deviation.act
-            if act == Act.FINALE:
+            if act == ActionKind.FINALE:
                 self._finale = deviation
             elif act not in WAITING_ACTS:
                 self._acts.append(deviation)
@@ -368,31 +372,31 @@ class FixedChoices:
         for waiting in self._waiting.values():
             waiting.sort(key=lambda deviation: (-deviation.at, -deviation.extra))
 
-    def next_act(self, now: int, leader: int) -> Deviation | None:
+    def next_act(self, now: int, leader: int) -> Action | None:
         return self._acts.pop() if self._acts else None
 
-    def elected(self, now: int, leader: int) -> tuple[Deviation, ...]:
+    def elected(self, now: int, leader: int) -> tuple[Action, ...]:
         return ()
 
-    def _next(self, group: Act, place: int, now: int, nth: int) -> Deviation | None:
+    def _next(self, group: ActionKind, place: int, now: int, nth: int) -> Action | None:
         waiting = self._waiting.get((group, place))
         if not waiting:
             return None
         first = waiting[-1]
-        if first.at > now or (first.at == now and first.extra > nth and first.act != Act.CRASH_WRITE):
+        if first.at > now or (first.at == now and first.extra > nth and first.act != ActionKind.CRASH_WRITE):
             return None
         return waiting.pop()
 
-    def message(self, link: int, now: int, nth: int) -> Deviation | None:
-        return self._next(Act.DROP, link, now, nth)
+    def message(self, link: int, now: int, nth: int) -> Action | None:
+        return self._next(ActionKind.DROP, link, now, nth)
 
-    def write(self, node: int, now: int) -> Deviation | None:
-        return self._next(Act.SLOW_WRITE, node, now, 0)
+    def write(self, node: int, now: int) -> Action | None:
+        return self._next(ActionKind.SLOW_WRITE, node, now, 0)
 
-    def apply(self, node: int, now: int, nth: int) -> Deviation | None:
-        return self._next(Act.SLOW_APPLY, node, now, nth)
+    def apply(self, node: int, now: int, nth: int) -> Action | None:
+        return self._next(ActionKind.SLOW_APPLY, node, now, nth)
 
-    def finale(self, now: int) -> Deviation:
+    def finale(self, now: int) -> Action:
         if self._finale is not None:
             return self._finale
-        return Deviation(Act.FINALE, now, (2 << self._nodes) - 2)
+        return Action(ActionKind.FINALE, now, (2 << self._nodes) - 2)

@@ -5,7 +5,7 @@ A link is numbered by its ends: sixteen times the sender and the receiver; to 0 
 
 from __future__ import annotations
 
-from .schedule import Deviation
+from .schedule import Action
 
 __all__ = ["Links"]
 
@@ -35,7 +35,7 @@ class Links:
         begun.append(link)
         return before
 
-    def cut(self, deviation: Deviation, now: int, end: int) -> None:
+    def cut(self, deviation: Action, now: int, end: int) -> None:
         """Cut one side off, as a PARTITION says; nodes are below ``end``."""
         until = now + deviation.amount
         mask, way = deviation.node, deviation.extra

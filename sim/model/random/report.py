@@ -17,7 +17,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from .parallel import explore_in_processes
 from .schedule import Schedule, describe
-from .search import Exploration, Outcome, replay
+from .search import Exploration, SearchResult, replay
 from .shrink import shrink
 from .tracing import trace_schedule
 
@@ -168,7 +168,7 @@ def _speed(done: int, used: float) -> str:
     return f"{done} schedules, {done / max(used, 1e-9):.0f} a CPU second"
 
 
-def _as_dict(found: Exploration, short: Outcome | None, output: Output) -> dict[str, object]:
+def _as_dict(found: Exploration, short: SearchResult | None, output: Output) -> dict[str, object]:
     return {
         "schedules": found.schedules,
         "seed": found.first_seed,
@@ -185,7 +185,7 @@ def _as_dict(found: Exploration, short: Outcome | None, output: Output) -> dict[
     }
 
 
-def _tell(found: Exploration, short: Outcome | None, output: Output) -> None:
+def _tell(found: Exploration, short: SearchResult | None, output: Output) -> None:
     speed = found.schedules / max(found.cpu_seconds, 1e-9)
     click.echo(
         f"{found.schedules} schedules, {found.virtual_seconds:.0f} virtual seconds in "

@@ -19,8 +19,8 @@ from tercet.core.raft import Change, ChangeKind
 
 __all__ = [
     "WAITING_ACTS",
-    "Act",
-    "Deviation",
+    "Action",
+    "ActionKind",
     "Schedule",
     "Settings",
     "describe",
@@ -31,7 +31,7 @@ __all__ = [
 ]
 
 
-class Act(IntEnum):
+class ActionKind(IntEnum):
     PROPOSE = 0  # at, node, amount: how many entries (0: one)
     READ = 1  # at, node
     CRASH = 2  # at, node, amount: time down, extra: what survives of the write under way (see world.Disk)
@@ -55,12 +55,19 @@ class Act(IntEnum):
 #: Acts that happen to the first message of a link, or to the first write or application of a node, that
 #: begins at ``at`` or later; ``extra`` is how many that begin just then are passed over.
 WAITING_ACTS = frozenset(
-    (Act.DROP, Act.DUPLICATE, Act.DELAY, Act.SLOW_WRITE, Act.SLOW_APPLY, Act.CRASH_WRITE)
+    (
+        ActionKind.DROP,
+        ActionKind.DUPLICATE,
+        ActionKind.DELAY,
+        ActionKind.SLOW_WRITE,
+        ActionKind.SLOW_APPLY,
+        ActionKind.CRASH_WRITE,
+    )
 )
 
 
-class Deviation(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One departure from the quiet course; what the fields mean is said at each ``Act``."""
+class Action(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One departure from the quiet course; what the fields mean is said at each ``ActionKind``."""
 
     act: int
     at: int
@@ -97,7 +104,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     """All of a run: settings and deviations, in the order in which they came about."""
 
     settings: Settings
-    deviations: tuple[Deviation, ...]
+    deviations: tuple[Action, ...]
 
 
 def pack_changes(changes: tuple[Change, ...]) -> int:
@@ -136,39 +143,39 @@ def members_of(mask: int) -> tuple[int, ...]:
     return tuple([node for node in range(1, 16) if mask >> node & 1])
 
 
-def describe(deviation: Deviation) -> str:
+def describe(deviation: Action) -> str:
     """One line in words, after its moment."""
     return f"{deviation.at / 1e6:9.6f} s  {what_happens(deviation)}"
 
 
-def what_happens(deviation: Deviation) -> str:
+def what_happens(deviation: Action) -> str:
     """One line in words."""
-    act = Act(deviation.act)
-    too = f" and node {deviation.extra}" if act == Act.HURRY and deviation.extra else ""
+    act = ActionKind(deviation.act)
+    too = f" and node {deviation.extra}" if act == ActionKind.HURRY and deviation.extra else ""
     node, amount, extra = deviation.node, deviation.amount, deviation.extra
     ms = f"{amount / 1000:g} ms"
     link = f"the next message from {node // 16} to {node % 16}"
     sides = {0: "both ways", 1: "its messages are lost", 2: "messages to it are lost"}.get(extra, "")
     side = "+".join(map(str, members_of(node)))
     survives = {0: "nothing", 1: "all", 2: "half"}.get(extra % 3, "")
-    if act == Act.CHANGE:
+    if act == ActionKind.CHANGE:
         return f"proposed at node {node}: {_describe_changes(amount)}"
     return {
-        Act.PROPOSE: f"a client proposes{f' {amount} entries' * (amount > 1)} at node {node}",
-        Act.READ: f"a client reads at node {node}",
-        Act.CRASH: f"node {node} crashes for {ms}; {survives} of the write under way survives",
-        Act.PARTITION: f"{side} cut off for {ms}, {sides}",
-        Act.PAUSE: f"node {node} stands still for {ms}",
-        Act.HURRY: f"{amount} ticks pass at once at node {node}{too}",
-        Act.DROP: f"{link} is lost",
-        Act.DUPLICATE: f"{link} arrives twice, the second time after {ms}",
-        Act.DELAY: f"{link} takes {ms}",
-        Act.SLOW_WRITE: f"the next write of node {node} takes {ms}",
-        Act.CRASH_WRITE: f"node {node} crashes for {ms} in its next write, {survives} survives",
-        Act.SLOW_APPLY: f"the next application of node {node} takes {ms}",
-        Act.FINALE: f"faults end; only {side} go on",
-        Act.TRANSFER: f"node {node} is asked to make {amount or 'another'} the leader",
-        Act.WIPE: f"node {node}, which is no member, loses its disk",
-        Act.STALL: f"node {node}'s state machine applies nothing for {ms}",
-        Act.PRIORITY: f"messages to node {node} take {ms} longer from now on",
+        ActionKind.PROPOSE: f"a client proposes{f' {amount} entries' * (amount > 1)} at node {node}",
+        ActionKind.READ: f"a client reads at node {node}",
+        ActionKind.CRASH: f"node {node} crashes for {ms}; {survives} of the write under way survives",
+        ActionKind.PARTITION: f"{side} cut off for {ms}, {sides}",
+        ActionKind.PAUSE: f"node {node} stands still for {ms}",
+        ActionKind.HURRY: f"{amount} ticks pass at once at node {node}{too}",
+        ActionKind.DROP: f"{link} is lost",
+        ActionKind.DUPLICATE: f"{link} arrives twice, the second time after {ms}",
+        ActionKind.DELAY: f"{link} takes {ms}",
+        ActionKind.SLOW_WRITE: f"the next write of node {node} takes {ms}",
+        ActionKind.CRASH_WRITE: f"node {node} crashes for {ms} in its next write, {survives} survives",
+        ActionKind.SLOW_APPLY: f"the next application of node {node} takes {ms}",
+        ActionKind.FINALE: f"faults end; only {side} go on",
+        ActionKind.TRANSFER: f"node {node} is asked to make {amount or 'another'} the leader",
+        ActionKind.WIPE: f"node {node}, which is no member, loses its disk",
+        ActionKind.STALL: f"node {node}'s state machine applies nothing for {ms}",
+        ActionKind.PRIORITY: f"messages to node {node} take {ms} longer from now on",
     }[act]

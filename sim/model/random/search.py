@@ -18,10 +18,10 @@ from .liveness import finish
 from .schedule import Schedule, Settings
 from .world import Recorder, World
 
-__all__ = ["Exploration", "Outcome", "explore", "outcome_of", "replay", "run_seed"]
+__all__ = ["Exploration", "SearchResult", "explore", "outcome_of", "replay", "run_seed"]
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class SearchResult(msgspec.Struct, frozen=True):
     """What one schedule came to."""
 
     seed: int
@@ -43,27 +43,27 @@ class Exploration(msgspec.Struct, frozen=True):
     virtual_seconds: float
     steps: int
     digest: str  # over the digests of all schedules, whatever their order
-    failure: Outcome | None
+    failure: SearchResult | None
 
 
 def run_seed(
     seed: int, *, nodes: int = 5, seconds: float = 8.0, strict: bool = True, recorder: Recorder | None = None
-) -> Outcome:
+) -> SearchResult:
     """Run the random schedule of ``seed``: ``seconds`` of virtual time with faults, then the finale."""
     settings = draw_settings(seed, nodes, seconds, strict)
     return _run(settings, RandomChoices(settings), recorder)
 
 
-def replay(schedule: Schedule, recorder: Recorder | None = None) -> Outcome:
+def replay(schedule: Schedule, recorder: Recorder | None = None) -> SearchResult:
     """Run a schedule given as data."""
     return _run(schedule.settings, FixedChoices(schedule), recorder)
 
 
-def _run(settings: Settings, choices: Choices, recorder: Recorder | None) -> Outcome:
+def _run(settings: Settings, choices: Choices, recorder: Recorder | None) -> SearchResult:
     return outcome_of(World(settings, choices, recorder))
 
 
-def outcome_of(world: World, end: Callable[[World], None] = finish) -> Outcome:
+def outcome_of(world: World, end: Callable[[World], None] = finish) -> SearchResult:
     """Run a world, and let ``end`` judge how it gets on without faults."""
     rule = text = ""
     try:
@@ -73,7 +73,7 @@ def outcome_of(world: World, end: Callable[[World], None] = finish) -> Outcome:
         rule, text = violation.rule, violation.text
     schedule = Schedule(world.settings, tuple(world.choices.taken))
     digest = f"{world.digest:016x}"
-    return Outcome(world.settings.seed, not rule, rule, text, digest, world.now, world.steps, schedule)
+    return SearchResult(world.settings.seed, not rule, rule, text, digest, world.now, world.steps, schedule)
 
 
 def explore(

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
-from .schedule import Act, Deviation, Schedule, Settings
-from .search import Outcome, replay
+from .schedule import Action, ActionKind, Schedule, Settings
+from .search import SearchResult, replay
 
 __all__ = ["shrink"]
 
@@ -38,13 +38,20 @@ _PLAIN = (
     "max_uncommitted_bytes",
 )
 _SHIPPED = Settings(seed=0)
-_MERGED = (Act.PROPOSE, Act.PARTITION, Act.PAUSE, Act.CRASH, Act.HURRY, Act.STALL)
+_MERGED = (
+    ActionKind.PROPOSE,
+    ActionKind.PARTITION,
+    ActionKind.PAUSE,
+    ActionKind.CRASH,
+    ActionKind.HURRY,
+    ActionKind.STALL,
+)
 
 
 class _Search:
     def __init__(
-        self, failure: Outcome, max_runs: int, plain: Settings, fewest: int,
-        run: Callable[[Schedule], Outcome],
+        self, failure: SearchResult, max_runs: int, plain: Settings, fewest: int,
+        run: Callable[[Schedule], SearchResult],
     ) -> None:  # fmt: skip
         self.best = failure
         self.runs_left = max_runs
@@ -52,7 +59,7 @@ class _Search:
         self.fewest = fewest
         self.run = run
 
-    def accepts(self, settings: Settings, deviations: tuple[Deviation, ...]) -> bool:
+    def accepts(self, settings: Settings, deviations: tuple[Action, ...]) -> bool:
         """Whether this smaller schedule breaks the same rule; if so it is the new best."""
         if self.runs_left <= 0:
             return False
@@ -65,9 +72,9 @@ class _Search:
 
 
 def shrink(
-    failure: Outcome, max_runs: int = 3000, *, plain: Settings = _SHIPPED, fewest: int = 1,
-    run: Callable[[Schedule], Outcome] = replay,
-) -> Outcome:  # fmt: skip
+    failure: SearchResult, max_runs: int = 3000, *, plain: Settings = _SHIPPED, fewest: int = 1,
+    run: Callable[[Schedule], SearchResult] = replay,
+) -> SearchResult:  # fmt: skip
     """Find a short schedule that breaks the same rule as ``failure`` (a run that was not valid).
 
     Planted bugs must still be planted while this runs.
@@ -130,15 +137,15 @@ def _plain_settings(search: _Search) -> None:
             return
 
 
-def _names(deviation: Deviation, node: int) -> bool:
+def _names(deviation: Action, node: int) -> bool:
     act = deviation.act
-    if act in (Act.DROP, Act.DUPLICATE, Act.DELAY):
+    if act in (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY):
         return node in (deviation.node // 16, deviation.node % 16)
-    if act in (Act.PARTITION, Act.FINALE):
+    if act in (ActionKind.PARTITION, ActionKind.FINALE):
         return bool(deviation.node >> node & 1)
-    if act == Act.CHANGE and any((deviation.amount >> 8 * place & 31) == node for place in range(6)):
+    if act == ActionKind.CHANGE and any((deviation.amount >> 8 * place & 31) == node for place in range(6)):
         return True
-    return deviation.node == node or (act == Act.HURRY and deviation.extra == node)
+    return deviation.node == node or (act == ActionKind.HURRY and deviation.extra == node)
 
 
 def _merge(search: _Search) -> None:
@@ -153,7 +160,7 @@ def _merge(search: _Search) -> None:
                 break
 
 
-def _pairs_merged(acts: tuple[Deviation, ...]) -> Iterator[tuple[Deviation, ...]]:
+def _pairs_merged(acts: tuple[Action, ...]) -> Iterator[tuple[Action, ...]]:
     for first, one in enumerate(acts):
         if one.act not in _MERGED:
             continue
@@ -166,19 +173,19 @@ def _pairs_merged(acts: tuple[Deviation, ...]) -> Iterator[tuple[Deviation, ...]
                 yield (*rest[:first], single, *rest[first:])
 
 
-def _merged(one: Deviation, other: Deviation) -> Iterator[Deviation]:
-    if one.act == Act.PROPOSE:
+def _merged(one: Action, other: Action) -> Iterator[Action]:
+    if one.act == ActionKind.PROPOSE:
         count = max(1, one.amount) + max(1, other.amount)
         for place in (one, other):
             yield replace(place, amount=count)
-    elif one.act == Act.HURRY:
+    elif one.act == ActionKind.HURRY:
         if one.extra == other.extra == 0:
             for at in (one.at, other.at):
-                yield Deviation(Act.HURRY, at, one.node, max(one.amount, other.amount), other.node)
+                yield Action(ActionKind.HURRY, at, one.node, max(one.amount, other.amount), other.node)
     else:
         lasts = max(one.at + one.amount, other.at + other.amount) - one.at
         masks = [one.node]
-        if one.act == Act.PARTITION:
+        if one.act == ActionKind.PARTITION:
             masks += [one.node | other.node, other.node]
         elif one.node != other.node:
             return

@@ -9,17 +9,17 @@ from __future__ import annotations
 from tercet.core.raft import Effects, Event, RaftState
 from tercet.core.trace import Header, TraceEncoder
 
-from .schedule import Act, Deviation, Schedule, Settings, members_of, what_happens
-from .search import Outcome, replay
+from .schedule import Action, ActionKind, Schedule, Settings, members_of, what_happens
+from .search import SearchResult, replay
 
 __all__ = ["ScheduleRecorder", "trace_schedule"]
 
 _KINDS = {
-    Act.PROPOSE: "client",
-    Act.READ: "client",
-    Act.CRASH: "crash",
-    Act.CRASH_WRITE: "crash",
-    Act.FINALE: "heal",
+    ActionKind.PROPOSE: "client",
+    ActionKind.READ: "client",
+    ActionKind.CRASH: "crash",
+    ActionKind.CRASH_WRITE: "crash",
+    ActionKind.FINALE: "heal",
 }
 
 
@@ -41,16 +41,16 @@ class ScheduleRecorder:
         """A note of another kind than a fault, e.g. what was found."""
         self.chunks.append(self._encoder.note(now_us * 1000, "other", text, node))
 
-    def note(self, now_us: int, deviation: Deviation) -> None:
-        act = Act(deviation.act)
-        node = deviation.node if act not in (Act.PARTITION, Act.FINALE) else 0
-        if act in (Act.DROP, Act.DUPLICATE, Act.DELAY):
+    def note(self, now_us: int, deviation: Action) -> None:
+        act = ActionKind(deviation.act)
+        node = deviation.node if act not in (ActionKind.PARTITION, ActionKind.FINALE) else 0
+        if act in (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY):
             node = deviation.node // 16
         kind, text = _KINDS.get(act, "fault"), what_happens(deviation)
-        if act == Act.PARTITION and not deviation.extra:  # drawn, by the words of other worlds
+        if act == ActionKind.PARTITION and not deviation.extra:  # drawn, by the words of other worlds
             text = f"partition {', '.join(f'n{each}' for each in members_of(deviation.node))}"
             self._cuts.append((now_us + deviation.amount, text))
-        if act == Act.FINALE:
+        if act == ActionKind.FINALE:
             self._cuts = [(now_us, text) for _, text in self._cuts]
         self._heal(now_us)
         self.chunks.append(self._encoder.note(now_us * 1000, kind, text, node))
@@ -62,7 +62,7 @@ class ScheduleRecorder:
                 self.chunks.append(self._encoder.note(cut[0] * 1000, "heal", cut[1]))
 
 
-def trace_schedule(schedule: Schedule, comment: str = "") -> tuple[Outcome, bytes]:
+def trace_schedule(schedule: Schedule, comment: str = "") -> tuple[SearchResult, bytes]:
     """Replay ``schedule`` and record it.
 
     Args:

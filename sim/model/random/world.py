@@ -56,7 +56,7 @@ from .choices import Choices
 from .configurations import Configurations
 from .disk import Disk
 from .links import Links
-from .schedule import Act, Deviation, Settings, unpack_changes
+from .schedule import Action, ActionKind, Settings, unpack_changes
 
 __all__ = ["TICK_US", "Core", "Node", "Recorder", "World"]
 
@@ -75,7 +75,7 @@ class Recorder(Protocol):
     def step(self, now_us: int, event: Event | None, effects: Effects, state: RaftState) -> None:
         """A step that led to ``state``; ``event`` None: a life begins."""
 
-    def note(self, now_us: int, deviation: Deviation) -> None:
+    def note(self, now_us: int, deviation: Action) -> None:
         """A deviation bites now."""
 
 
@@ -285,7 +285,7 @@ class World:
             deviation = self.choices.write(node.node_id, self.now)
             if deviation is not None:
                 self.note(deviation)
-                if deviation.act == Act.CRASH_WRITE:
+                if deviation.act == ActionKind.CRASH_WRITE:
                     half = latency // 4 * 2
                     self._push(self.now + half, _POWER_CUT, node.node_id, (node.life, deviation))
                 else:
@@ -351,7 +351,7 @@ class World:
                 deviation = self.choices.message(link, self.now, nth)
             if deviation is not None:
                 self.note(deviation)
-                lost = deviation.act == Act.DROP
+                lost = deviation.act == ActionKind.DROP
                 took += deviation.amount
             lost = lost or self.links.cut_until[link] > self.now + took // 2
         at = self.now + took
@@ -389,10 +389,10 @@ class World:
                     continue
                 if deviation is not None:
                     self.note(deviation)
-                    if deviation.act == Act.DROP:
+                    if deviation.act == ActionKind.DROP:
                         continue
                     self._push(now + deviation.amount, _DELIVER, to, Receive(message))
-                    if deviation.act == Act.DELAY:
+                    if deviation.act == ActionKind.DELAY:
                         continue
             elif self.bridged and cut_until[link] > now:
                 continue
@@ -427,43 +427,43 @@ class World:
         if deviation is not None:
             heappush(self._heap, (deviation.at, 0, _ACT, 0, deviation))
 
-    def _act(self, deviation: Deviation) -> None:
+    def _act(self, deviation: Action) -> None:
         self.note(deviation)
         act = deviation.act
-        if act == Act.PARTITION:
+        if act == ActionKind.PARTITION:
             self.links.cut(deviation, self.now, len(self.nodes))
             return
         node = self.nodes[deviation.node]
-        if act == Act.PRIORITY:
+        if act == ActionKind.PRIORITY:
             self.links.slower[deviation.node] = deviation.amount
-        elif act == Act.STALL:
+        elif act == ActionKind.STALL:
             node.apply_end = max(node.apply_end, self.now - 1 + deviation.amount)
-        elif act == Act.WIPE:
+        elif act == ActionKind.WIPE:
             self._wipe(node, deviation)
-        elif act == Act.PAUSE:
+        elif act == ActionKind.PAUSE:
             node.paused_until = max(node.paused_until, self.now - 1 + deviation.amount)
-        elif act == Act.CRASH:
+        elif act == ActionKind.CRASH:
             self._crash(node, deviation)
         elif node.state is None or node.paused_until > self.now:
             return
-        elif act == Act.PROPOSE:
+        elif act == ActionKind.PROPOSE:
             first, count = self._proposals + 1, max(1, deviation.amount)
             self._proposals += count
             self.step(node, Propose(tuple([b"%d" % number for number in range(first, first + count)])))
-        elif act == Act.CHANGE:
+        elif act == ActionKind.CHANGE:
             change = ConfChange(unpack_changes(deviation.amount), TransitionKind(deviation.extra))
             self.step(node, ProposeConfChange(change))
-        elif act == Act.TRANSFER:
+        elif act == ActionKind.TRANSFER:
             self.step(node, TransferLeader(deviation.amount))
-        elif act == Act.READ:
+        elif act == ActionKind.READ:
             self._read(node)
-        elif act == Act.HURRY:
+        elif act == ActionKind.HURRY:
             self._hurry(node, deviation.amount)
             other = self.nodes[deviation.extra]
             if other is not node and other.state is not None and other.paused_until <= self.now:
                 self._hurry(other, deviation.amount)
 
-    def note(self, deviation: Deviation) -> None:
+    def note(self, deviation: Action) -> None:
         """Tell the recorder that a deviation bites."""
         if self.recorder is not None:
             self.recorder.note(self.now, deviation)
@@ -477,12 +477,12 @@ class World:
         self.invariants.read_asked(node.node_id, self._reads)
         self.step(node, ReadIndex(self._reads))
 
-    def _crash(self, node: Node, deviation: Deviation) -> None:
+    def _crash(self, node: Node, deviation: Action) -> None:
         if node.state is not None:
             self.stop(node, deviation.extra)
             self._push((self.now | 1) - 1 + deviation.amount, _RESTART, node.node_id, node.life)
 
-    def _wipe(self, node: Node, deviation: Deviation) -> None:
+    def _wipe(self, node: Node, deviation: Action) -> None:
         """Give a node an empty disk; refused unless nobody counts with it and it never promised a vote."""
         node_id = node.node_id
         if self.configurations.has_voted(node_id) or self.configurations.is_member(node_id):

@@ -4,8 +4,8 @@ Tests, lessons and "what if?" speak this one language; ``tests/core/transcripts/
 """
 
 from .commands import Transcript, run_file
-from .env import Room
+from .env import InteractionEnv
 from .errors import BadCommand
 from .fork import fork
 
-__all__ = ["BadCommand", "Room", "Transcript", "fork", "run_file"]
+__all__ = ["BadCommand", "InteractionEnv", "Transcript", "fork", "run_file"]

@@ -67,7 +67,7 @@ from tercet.core.raft import (
 )
 from tercet.core.suggest import no_such
 
-from .env import Peer, Room
+from .env import InteractionEnv, Peer
 from .errors import BadCommand
 from .format import change_of, configuration_text, entry_text, message_text
 
@@ -96,10 +96,10 @@ class Transcript:
 
     def __init__(
         self,
-        room: Room | None = None,
+        room: InteractionEnv | None = None,
         without: Without = no_such_rule,
     ) -> None:
-        self.room = room or Room()
+        self.room = room or InteractionEnv()
         self.settings: dict[str, bool | int] = {}
         self.lacks: dict[str, None] = {}
         self._without = without

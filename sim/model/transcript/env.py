@@ -35,7 +35,7 @@ from tercet.sim.checkers.invariants import Invariants, Violation
 from .errors import BadCommand
 from .format import effect_lines, message_text
 
-__all__ = ["Peer", "Room"]
+__all__ = ["InteractionEnv", "Peer"]
 
 #: Virtual time between two records, in nanoseconds.
 _MOMENT = 1_000_000
@@ -69,7 +69,7 @@ class Peer:
         return peer
 
 
-class Room:
+class InteractionEnv:
     """Steps members and gathers what that prints (``lines``) and records (``records``).
 
     Args:

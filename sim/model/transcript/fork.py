@@ -25,7 +25,7 @@ from tercet.core.raft import (
 from tercet.core.trace import Note, Record, Start, Step, Trace
 
 from .commands import Transcript, Without, no_such_rule
-from .env import Room
+from .env import InteractionEnv
 from .errors import BadCommand
 
 __all__ = ["TRANSCRIPT_WORLD", "fork"]
@@ -51,7 +51,7 @@ def fork(
         at: the last record that happens as it did.
         down: ids of the members that do not run then; a trace says so in words only.
         without: as ``Transcript`` takes it; rules that the trace did without are missing here, too.
-        watch: as ``Room`` takes it.
+        watch: as ``InteractionEnv`` takes it.
 
     Raises:
         BadCommand: there is no such record, or the shipped core does not repeat what led there.
@@ -66,7 +66,7 @@ def fork(
                 context.enter_context(without(rule))
                 past.lacks[rule] = None
             past.add(record, trace)
-    room = Room(watch=watch)
+    room = InteractionEnv(watch=watch)
     room.names = {trace.name_of(node): node for node in trace.nodes}
     room.now_ns = past.now_ns
     for node, life in past.lives.items():
@@ -183,7 +183,7 @@ class _Past:
             self.under_way.lose(names[way[1]], names[way[2]])
 
 
-def _finish(room: Room, lives: dict[int, _Life]) -> None:
+def _finish(room: InteractionEnv, lives: dict[int, _Life]) -> None:
     """Disks and state machines complete what they were at."""
     for node, life in lives.items():
         for effects, term in life.owed:

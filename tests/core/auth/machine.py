@@ -8,7 +8,7 @@ from google.protobuf.message import Message
 
 from tercet.core.auth.commands import AUTH_COMMANDS, wrap
 from tercet.core.auth.values import READ, READWRITE, WRITE, Identity
-from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -44,13 +44,13 @@ class AuthMachine:
         self.apply(Command.PUT, rpc.PutRequest(key=b"z", value=b"secret-z", lease=5))
         self.auth("AuthEnable", rpc.AuthEnableRequest())
 
-    def auth(self, method: str, request: Message, user: str = "") -> Outcome:
+    def auth(self, method: str, request: Message, user: str = "") -> ApplyResult:
         """An auth command; it must succeed."""
         outcome = self.apply(AUTH_COMMANDS[method], request, user)
         assert outcome.error is None, outcome.error
         return outcome
 
-    def apply(self, kind: int, request: Message, user: str = "", revision: int | None = None) -> Outcome:
+    def apply(self, kind: int, request: Message, user: str = "", revision: int | None = None) -> ApplyResult:
         """Apply a command, for ``user`` if there is one; ``revision``: of the auth store, None: as it is."""
         payload = request.SerializeToString()
         if user:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tercet.core.auth.interval_set import Coverage, interval
+from tercet.core.auth.interval_set import IntervalSet, interval
 
 _KEYS = [bytes(letters) for size in (1, 2) for letters in itertools.product(b"\0abc", repeat=size)]
 _ENDS = st.sampled_from([b"", b"\0", *_KEYS])
@@ -46,14 +46,14 @@ def _holds(key: bytes, start: bytes, end: bytes | None) -> bool:
 def test_a_range_is_covered_when_the_grants_together_hold_all_of_it(
     granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes], covered: bool
 ) -> None:
-    assert Coverage(interval(*one) for one in granted).covers(*interval(*asked)) is covered
+    assert IntervalSet(interval(*one) for one in granted).covers(*interval(*asked)) is covered
 
 
 @given(st.lists(_RANGES, max_size=6), _RANGES)
 def test_no_key_is_covered_that_no_grant_holds(
     granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes]
 ) -> None:
-    coverage = Coverage(interval(*one) for one in granted)
+    coverage = IntervalSet(interval(*one) for one in granted)
     start, end = interval(*asked)
     if coverage.covers(start, end):
         for key in _KEYS:
@@ -63,5 +63,5 @@ def test_no_key_is_covered_that_no_grant_holds(
 
 @given(st.lists(_RANGES, max_size=6), st.sampled_from(_KEYS))
 def test_every_key_of_a_grant_is_covered(granted: list[tuple[bytes, bytes]], key: bytes) -> None:
-    coverage = Coverage(interval(*one) for one in granted)
+    coverage = IntervalSet(interval(*one) for one in granted)
     assert coverage.covers(key, key + b"\0") == any(_holds(key, *interval(*one)) for one in granted)

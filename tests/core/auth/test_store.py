@@ -9,7 +9,7 @@ import pytest
 from tercet.core import rpc_errors
 from tercet.core.auth import store
 from tercet.core.auth.store import AUTH, ROLES, USERS, AuthStore
-from tercet.core.auth.tokens import CLEAR, Notice
+from tercet.core.auth.tokens import CLEAR, TokenEvent
 from tercet.core.auth.values import READ, READWRITE, WRITE, Permission, Role, User
 from tercet.core.errors import Corruption
 from tercet.core.rpc_errors import RpcError
@@ -160,7 +160,7 @@ def test_notices_that_nobody_takes_are_bounded_and_nothing_void_becomes_valid() 
     for index in range(store._MAX_NOTICES):
         auth.authenticate("alice", auth.revision, b"digest", index)
     auth.change_password("alice", b"new")
-    assert auth.take_notices() == [CLEAR, Notice("alice")]
+    assert auth.take_notices() == [CLEAR, TokenEvent("alice")]
 
 
 def test_a_role_that_goes_is_taken_from_those_who_had_it() -> None:
@@ -215,7 +215,12 @@ def test_tokens_end_with_their_users_passwords_and_with_the_switch() -> None:
     auth.change_password("alice", b"new")
     auth.delete_user("alice")
     auth.disable()
-    assert auth.take_notices() == [Notice("alice", b"digest", 7), Notice("alice"), Notice("alice"), CLEAR]
+    assert auth.take_notices() == [
+        TokenEvent("alice", b"digest", 7),
+        TokenEvent("alice"),
+        TokenEvent("alice"),
+        CLEAR,
+    ]
 
 
 def test_a_new_store_begins_by_voiding_what_was_known_before() -> None:

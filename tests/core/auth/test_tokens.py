@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.core.auth.tokens import CLEAR, Notice, SimpleTokens, digest_of, split_token
+from tercet.core.auth.tokens import CLEAR, SimpleTokens, TokenEvent, digest_of, split_token
 
 
 def _given(*names: str) -> SimpleTokens:
     tokens = SimpleTokens(10)
-    tokens.take([Notice(name, digest_of("L" + name), 5) for name in names], 100)
+    tokens.take([TokenEvent(name, digest_of("L" + name), 5) for name in names], 100)
     return tokens
 
 
@@ -38,7 +38,7 @@ def test_sweeping_forgets_what_has_run_out_and_nothing_else() -> None:
 
 def test_a_user_loses_all_tokens_and_others_none() -> None:
     tokens = _given("alice", "bob")
-    tokens.take([Notice("alice", digest_of("second"), 9), Notice("alice")], 101)
+    tokens.take([TokenEvent("alice", digest_of("second"), 9), TokenEvent("alice")], 101)
     assert tokens.use("Lalice", 5, 102) is None
     assert tokens.use("second", 9, 102) is None
     assert tokens.use("Lbob", 5, 102) == "bob"

@@ -10,7 +10,7 @@ import pytest
 from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta, load_machine
 from tercet.core.etcd.bbolt import DamagedDatabase
 from tercet.core.etcd.convert import StoredKeys, state_in
-from tercet.core.etcd.restore import Restored
+from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.schema import EtcdState, StoredLease, encode_state, key_entries
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.machine import Machine
@@ -53,7 +53,7 @@ class Table:
 def restored(data: bytes, members: list[MemberView] = MEMBERS) -> Table:
     source = Import(lambda offset, length: data[offset : offset + length], len(data))
     table = Table()
-    for bucket, key, value in Restored(source, members, 3, 1).changes():
+    for bucket, key, value in RestoreJob(source, members, 3, 1).changes():
         table.put(bucket, key, value)
     return table
 

@@ -14,8 +14,8 @@ from tercet.core.errors import Corruption
 from tercet.core.etcd.data_dir import store_file
 from tercet.core.etcd.schema import StoredMember
 from tercet.core.etcd.wal import (
-    CannotAdopt,
     EtcdLog,
+    MigrationError,
     convert,
     is_etcd_log,
     members_at,
@@ -122,7 +122,7 @@ def test_an_entry_written_again_replaces_what_came_after_it() -> None:
 def test_what_cannot_be_converted_is_refused(data: bytes, kind: int, words: str) -> None:
     writer = Writer()
     writer.file(WHO, entry(1), entry(2, 2, data, kind))
-    with pytest.raises(CannotAdopt, match=words):
+    with pytest.raises(MigrationError, match=words):
         convert(read_log(writer.files), 1)
     assert convert(read_log(writer.files), 2) == ()
 

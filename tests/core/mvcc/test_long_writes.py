@@ -11,7 +11,7 @@ import pytest
 from google.protobuf.message import Message
 
 from tercet.core import machine as machines
-from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.mvcc import compare, evaluate, incremental, pagination, write_txn
 from tercet.core.mvcc import store as stores
 from tercet.core.mvcc.hashing import hash_history
@@ -136,15 +136,15 @@ class Seen(NamedTuple):
         )
 
 
-def body_of(outcome: Outcome) -> bytes:
+def body_of(outcome: ApplyResult) -> bytes:
     return outcome.body or b"".join(outcome.parts)
 
 
-def applied(machine: Machine, entry: Entry) -> Outcome:
+def applied(machine: Machine, entry: Entry) -> ApplyResult:
     """Apply in steps, and look at everything before each of them."""
     before = Seen.of(machine)
     result = machine.begin(entry)
-    while not isinstance(result, Outcome):
+    while not isinstance(result, ApplyResult):
         assert Seen.of(machine) == before
         try:
             next(result)
@@ -208,7 +208,7 @@ def test_what_a_million_keys_would_need_takes_many_steps() -> None:
     with small_pages():
         delete = rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0").SerializeToString()
         begun = machine.begin(Entry(1, KEYS + 1, encode_command(Command.DELETE_RANGE, 1, 99, delete)))
-        assert not isinstance(begun, Outcome)
+        assert not isinstance(begun, ApplyResult)
         assert sum(1 for _ in begun) > 2 * KEYS / 4
     assert not machine.store.live_count()
 
@@ -222,7 +222,7 @@ def test_what_is_closed_before_its_end_has_not_happened() -> None:
     with small_pages():
         delete = rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0").SerializeToString()
         begun = machine.begin(Entry(1, KEYS + 1, encode_command(Command.DELETE_RANGE, 1, 99, delete)))
-        assert not isinstance(begun, Outcome)
+        assert not isinstance(begun, ApplyResult)
         for _ in range(24):
             next(begun)
         begun.close()

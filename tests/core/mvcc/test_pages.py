@@ -19,7 +19,7 @@ from tercet.core.mvcc.pagination import answer_in_pages, range_is_long
 from tercet.core.mvcc.ranges import answer_range
 from tercet.core.mvcc.record import Record
 from tercet.core.mvcc.store import Store
-from tercet.core.mvcc.write_txn import Draft
+from tercet.core.mvcc.write_txn import WriteTxn
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.services.watcher import Watcher
@@ -39,7 +39,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def change(store: Store, draw: random.Random) -> None:
     """One revision: some puts and deletions of different keys."""
-    draft = Draft(store)
+    draft = WriteTxn(store)
     for number in draw.sample(range(40), draw.randint(1, 4)):
         key = b"k%02d" % number
         record = draft.latest(key)
@@ -176,7 +176,7 @@ def test_a_step_takes_fewer_records_when_they_are_large(monkeypatch: pytest.Monk
     monkeypatch.setattr(pagination, "PAGE_KEYS", 1_000)
     store = Store()
     for number in range(64):
-        draft = Draft(store)
+        draft = WriteTxn(store)
         draft.put(b"%02d" % number, b"v" * 600_000, 0)
         store.advance(draft.delta())
     parts = finish(answer_in_pages(store, everything()))
@@ -188,7 +188,7 @@ def test_a_few_keys_with_large_values_are_a_long_range(monkeypatch: pytest.Monke
     monkeypatch.setattr(pagination, "PAGE_KEYS", 1_000)
     store = Store()
     for number in range(40):
-        draft = Draft(store)
+        draft = WriteTxn(store)
         draft.put(b"%02d" % number, b"v" * 500_000, 0)
         store.advance(draft.delta())
     assert range_is_long(store, everything())
@@ -233,7 +233,7 @@ def test_wire_forms_that_are_on_disk_are_fetched_together() -> None:
 def test_a_watcher_is_told_of_large_values_that_are_on_disk_in_bounded_pieces() -> None:
     store = Store()
     for number in range(64):
-        draft = Draft(store)
+        draft = WriteTxn(store)
         draft.put(b"%02d" % number, b"v" * 100_000, 0)
         store.advance(draft.delta())
     disk = {(record.mod_revision, record.sub): record.data for record in store.records()}

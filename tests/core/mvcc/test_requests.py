@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.mvcc.evaluate import is_read_only
 from tercet.core.mvcc.validate import check_put, check_range, check_txn
 from tercet.core.raft.types import Entry
@@ -23,12 +23,12 @@ class Shop:
         for key, value in pairs.items():
             self.put(key.encode(), value.encode())
 
-    def apply(self, kind: Command, request: object) -> Outcome:
+    def apply(self, kind: Command, request: object) -> ApplyResult:
         payload = request.SerializeToString()  # type: ignore[attr-defined]
         entry = Entry(1, self.machine.applied_index + 1, encode_command(kind, 7, 9, payload))
         return self.machine.apply(entry)
 
-    def put(self, key: bytes, value: bytes = b"", **options: object) -> Outcome:
+    def put(self, key: bytes, value: bytes = b"", **options: object) -> ApplyResult:
         return self.apply(Command.PUT, Put(key=key, value=value, **options))  # type: ignore[arg-type]
 
     def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:

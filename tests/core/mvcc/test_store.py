@@ -11,20 +11,20 @@ from tercet.core.mvcc.incremental import PAGE_KEYS, finish
 from tercet.core.mvcc.record import Event, Record, encode_event, make_record, make_tombstone, value_of
 from tercet.core.mvcc.store import Store
 from tercet.core.mvcc.watch_index import WatchIndex
-from tercet.core.mvcc.write_txn import Draft
+from tercet.core.mvcc.write_txn import WriteTxn
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.varint import encode_varint
 
 
 def put(store: Store, *keys: bytes, value: bytes = b"v") -> None:
-    draft = Draft(store)
+    draft = WriteTxn(store)
     for key in keys:
         draft.put(key, value, 0)
     store.advance(draft.delta())
 
 
 def delete(store: Store, key: bytes) -> None:
-    draft = Draft(store)
+    draft = WriteTxn(store)
     finish(draft.delete_range(key, key + b"\0"))
     store.advance(draft.delta())
 
@@ -263,7 +263,7 @@ def test_the_hash_is_etcds_number_after_a_compaction_too() -> None:
 def test_a_draft_changes_nothing_until_its_delta_is_applied() -> None:
     store = Store()
     put(store, b"a")
-    draft = Draft(store)
+    draft = WriteTxn(store)
     draft.put(b"b", b"1", 0)
     finish(draft.delete_range(b"a", b"b"))
     assert [r.key for r in draft.select(b"", None, draft.revision)] == [b"b"]

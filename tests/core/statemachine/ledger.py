@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from tercet.core.errors import Rejected
-from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.members import MemberView
 from tercet.core.raft.types import Entry
 from tercet.core.statemachine.declare import StateMachine, command, query
@@ -98,7 +98,7 @@ def member_with(*machines: type[StateMachine], members: int = 1) -> Machine:
     return machine
 
 
-def apply(machine: Machine, kind: Command, payload: bytes) -> Outcome:
+def apply(machine: Machine, kind: Command, payload: bytes) -> ApplyResult:
     """Apply one more entry."""
     return machine.apply(Entry(1, machine.applied_index + 1, encode_command(kind, 1, 1, payload)))
 
@@ -127,14 +127,14 @@ def many(*calls: rpc.CallRequest) -> rpc.CallManyRequest:
     )
 
 
-def call(machine: Machine, name: str, arguments: str = "", version: int = 1) -> Outcome:
+def call(machine: Machine, name: str, arguments: str = "", version: int = 1) -> ApplyResult:
     """Apply a call."""
     request = ask(name, arguments)
     request.version = version
     return apply(machine, Command.MACHINE_CALL, request.SerializeToString())
 
 
-def answer(outcome: Outcome) -> str:
+def answer(outcome: ApplyResult) -> str:
     """The JSON of a call that went well."""
     assert outcome.error is None, outcome.error
     return rpc.CallResponse.FromString(outcome.body).result

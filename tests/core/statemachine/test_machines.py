@@ -15,7 +15,7 @@ from tercet.core.machine import Machine
 from tercet.core.rpc_errors import MACHINE_CHANGED, RpcError, Status
 from tercet.core.statemachine.declare import StateMachine, command, query
 from tercet.core.statemachine.depth import DEPTH_MAX
-from tercet.core.statemachine.registry import NotEverywhere
+from tercet.core.statemachine.registry import UnsupportedByMembers
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .ledger import Bank, BankOfVersion2, announce, answer, ask, call, member_with
@@ -136,7 +136,7 @@ def test_what_cannot_be_called_is_told_before_it_is_in_the_log(name: str, argume
 
 def test_nothing_is_called_before_every_member_has_it() -> None:
     machine = member_with(Bank, members=2)
-    with pytest.raises(NotEverywhere, match=r"bank\.names cannot be called: n2 does not have it"):
+    with pytest.raises(UnsupportedByMembers, match=r"bank\.names cannot be called: n2 does not have it"):
         machine.custom.version_for(ask("bank.names"))
     assert call(machine, "bank.deposit", '["ann"]').error == MACHINE_CHANGED
     announce(machine, 2)

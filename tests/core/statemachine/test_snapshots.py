@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tercet.core.etcd.convert import state_of
 from tercet.core.etcd.data_dir import restored_buckets
-from tercet.core.etcd.restore import Restored
+from tercet.core.etcd.restore import RestoreJob
 from tercet.core.etcd.schema import BUCKETS, VERSIONS, encode_state
 from tercet.core.etcd.snapshot import Export, Import
 from tercet.core.machine import Machine
@@ -31,7 +31,7 @@ def test_a_restored_cluster_goes_on_with_the_state() -> None:
         call(machine, "bank.deposit", f'["{name}", 5]')
     fresh = Machine(machine.custom.definitions.values())
     loaders = fresh.loaders()
-    for bucket, key, value in Restored(saved(machine), machine.members.all(), 9, 2).changes():
+    for bucket, key, value in RestoreJob(saved(machine), machine.members.all(), 9, 2).changes():
         if bucket in loaders and value is not None:
             loaders[bucket](key, value)
     fresh.custom.loaded()
@@ -47,7 +47,7 @@ def test_what_a_restored_cluster_adds_replaces_nothing() -> None:
     database = written(Export(restored_buckets(saved(machine), 1)))
     fresh = Machine(machine.custom.definitions.values())
     loaders = fresh.loaders()
-    for bucket, key, value in Restored(database, machine.members.all(), 1, 1).changes():
+    for bucket, key, value in RestoreJob(database, machine.members.all(), 1, 1).changes():
         if bucket in loaders and value is not None:
             loaders[bucket](key, value)
     fresh.custom.loaded()

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tercet.core.command import Command
 from tercet.core.errors import CannotApply, Rejected
-from tercet.core.machine import Machine, Outcome
+from tercet.core.machine import ApplyResult, Machine
 from tercet.core.rpc_errors import MACHINE_CHANGED, RpcError, Status
 from tercet.core.statemachine.batch import CALLS_MAX, TOGETHER
 from tercet.core.statemachine.declare import StateMachine, command
@@ -20,13 +20,13 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from .ledger import Bank, BankOfVersion2, announce, answer, apply, ask, call, many, member_with
 
 
-def call_together(machine: Machine, *calls: rpc.CallRequest) -> Outcome:
+def call_together(machine: Machine, *calls: rpc.CallRequest) -> ApplyResult:
     """Apply these as one entry, as a member proposes them."""
     entry = machine.custom.together(many(*calls))
     return apply(machine, Command.MACHINE_CALL, entry.SerializeToString())
 
 
-def outcomes(outcome: Outcome) -> list[tuple[str, int, str]]:
+def outcomes(outcome: ApplyResult) -> list[tuple[str, int, str]]:
     """The result of each call, or the code and the message of its refusal."""
     assert outcome.error is None
     found: list[tuple[str, int, str]] = []

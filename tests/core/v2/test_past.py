@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from tercet.core.errors import Corruption
-from tercet.core.v2.event_history import PAST_BUCKET, ROW_SIZE, PastRows
+from tercet.core.v2.event_history import PAST_BUCKET, ROW_SIZE, EventRows
 from tercet.core.v2.store import EVENTS_KEPT, V2Store
 from tercet.core.v2.values import Write
 
@@ -29,7 +29,7 @@ def take(store: V2Store, rows: dict[bytes, bytes]) -> int:
 
 def indexes(rows: dict[bytes, bytes]) -> list[int]:
     """Of the events that a start finds in these rows, whatever their order is."""
-    past = PastRows()
+    past = EventRows()
     for key in reversed(rows):
         past.loaders()[PAST_BUCKET](key, rows[key])
     return [event.node.modified for event in past.settle()]

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from tercet.core.command import Command, encode_command
-from tercet.core.machine import Machine, Outcome
+from tercet.core.machine import ApplyResult, Machine
 from tercet.core.raft.types import Entry
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.core.v2.responses import event_json
@@ -19,7 +19,7 @@ from tercet.core.v2.values import Expiry, Write, seconds_left
 NOW = 1_800_000_000 * SECOND
 
 
-def send(machine: Machine, kind: Command, request: msgspec.Struct) -> Outcome:
+def send(machine: Machine, kind: Command, request: msgspec.Struct) -> ApplyResult:
     data = encode_command(kind, 1, 1, msgspec.msgpack.encode(request))
     return machine.apply(Entry(1, machine.applied_index + 1, data))
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2.flood_limits import Bucket
+from tercet.core.wire.http2.flood_limits import TokenBucket
 from tercet.core.wire.http2.frames import ErrorCode, settings_frame
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.core.wire.http2.streams import UnaryRequest
@@ -219,7 +219,7 @@ def test_messages_that_no_handler_takes_close_the_window_of_their_stream_alone()
 
 
 def test_a_bucket_refills_with_time_and_with_work_but_never_over() -> None:
-    bucket = Bucket(2, 1.0, 0.5)
+    bucket = TokenBucket(2, 1.0, 0.5)
     assert [bucket.take(0.0, 0) for _ in range(3)] == [True, True, False]
     assert bucket.take(2.0, 0)
     assert not bucket.take(2.0, 0)

@@ -19,17 +19,17 @@ from tercet.core.raft.types import (
 from tercet.core.wire import peer
 from tercet.core.wire.peer import (
     FRAME_BYTES_MAX,
-    Answer,
     Batch,
     Call,
+    CallResponse,
     Frame,
     FrameDecoder,
     Hello,
+    HelloAck,
+    HelloReject,
     PeerProtocolError,
     Ping,
     Pong,
-    Refusal,
-    Welcome,
     encode,
     encode_batches,
 )
@@ -53,11 +53,13 @@ messages = st.one_of(
 )
 frames = st.one_of(
     st.builds(Hello, small, u64, u64, u64),
-    st.builds(Welcome, u64),
-    st.builds(Refusal, st.text(max_size=20)),
+    st.builds(HelloAck, u64),
+    st.builds(HelloReject, st.text(max_size=20)),
     st.builds(Batch, st.lists(messages, max_size=4).map(tuple)),
     st.builds(Call, small, st.text(max_size=10), st.binary(max_size=30)),
-    st.builds(Answer, small, st.integers(0, 16), st.text(max_size=10), st.binary(max_size=30), st.booleans()),
+    st.builds(
+        CallResponse, small, st.integers(0, 16), st.text(max_size=10), st.binary(max_size=30), st.booleans()
+    ),
     st.just(Ping()),
     st.builds(Pong, st.integers(0, 2**40)),
 )
@@ -99,4 +101,4 @@ def test_a_batch_is_cut_into_frames_that_the_other_end_accepts(sizes: list[int])
 
 def test_a_strangers_first_frame_may_not_be_long() -> None:
     with pytest.raises(PeerProtocolError, match="at most 1024 are allowed"):
-        FrameDecoder().feed(encode(Refusal("x" * 2000)))
+        FrameDecoder().feed(encode(HelloReject("x" * 2000)))

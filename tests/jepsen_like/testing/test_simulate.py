@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 import tercet
 from tercet.jepsen_like.testing.plan import TestPlan, read_plan
-from tercet.jepsen_like.testing.runs import Ran
+from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.jepsen_like.testing.search import with_fewer_faults
 from tercet.jepsen_like.testing.simulate import make_known
 from tercet.sim.faults.catalog import Fault
@@ -86,10 +86,12 @@ def test_a_planted_bug_is_found_and_one_fault_is_left_of_it(options: dict[str, o
 def test_faults_that_only_keep_the_order_of_tasks_are_left_out() -> None:
     cut, idle = Fault(5, "power-cut", 9, ("c1",)), Fault(0, "pause", 9, ("c2",))
 
-    def play(plan: TestPlan) -> Ran:
+    def play(plan: TestPlan) -> SimulationResult:
         fails = cut in plan.schedule and (len(plan.schedule) == 3 or plan.seed == 2)
         error = ValueError() if fails else None
-        return Ran(plan=plan, error=error, digest="", seconds=1, hosts=("c1", "c2"), happenings=[])
+        return SimulationResult(
+            plan=plan, error=error, digest="", seconds=1, hosts=("c1", "c2"), happenings=[]
+        )
 
     assert with_fewer_faults(play, play(TestPlan(7, (idle, idle, cut)))).plan == TestPlan(2, (cut,))
 

@@ -15,7 +15,7 @@ from tercet.core.wire.services import METHODS
 from tercet.net.auth.passwords import Passwords
 from tercet.net.client.rpc import open_client
 from tercet.net.config import MemberConfig
-from tercet.net.member import Running, run_member
+from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
 from tercet.net.telemetry.metrics import Metrics
 from tercet.net.world import World
@@ -73,7 +73,7 @@ async def test_neither_passwords_nor_tokens_are_found_in_logs_traces_and_files(t
         listen_peer_urls=("http://127.0.0.1:0",), trace_file=str(tmp_path / "one.trace"), bcrypt_cost=4,
     )  # fmt: skip
     async with trio.open_nursery() as nursery:
-        running: Running = await nursery.start(partial(run_member, world, settings))
+        running: RunningMember = await nursery.start(partial(run_member, world, settings))
         letters = await _use(real_world("client"), f"http://{running.client_addresses[0]}")
         metrics = metrics_of(world).render()
         nursery.cancel_scope.cancel()

@@ -12,7 +12,7 @@ from trio.testing import wait_all_tasks_blocked
 from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.lease.lessor import Lessor
-from tercet.net.background.lease_expiry import LeaseKeeper
+from tercet.net.background.lease_expiry import LeaseExpirer
 
 
 @pytest.mark.parametrize("ends", [True, False])
@@ -27,7 +27,7 @@ def test_a_lease_is_said_to_be_gone_only_when_it_is(ends: bool, is_known: bool) 
         propose=lambda *proposal: proposed.append(proposal),
     )  # fmt: skip
     world: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: now[0]))
-    keeper = LeaseKeeper(world, node, election_timeout=1.0)
+    keeper = LeaseExpirer(world, node, election_timeout=1.0)
     now[0] = 2.5
     if is_known:
         keeper._expire()

@@ -11,7 +11,7 @@ from tercet.core.machine import Command, Machine, encode_command
 from tercet.core.members import MemberView
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
-from tercet.net.background.version_monitor import VersionWatch
+from tercet.net.background.version_monitor import VersionMonitor
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
@@ -50,7 +50,7 @@ def after(
     async def body(world: World) -> tuple[str, str, int]:
         member = Member(others)
         member.is_leader = leads
-        watch = VersionWatch(world, member, ours, 5.0)
+        watch = VersionMonitor(world, member, ours, 5.0)
         assert await member.calls["version"](b"") == ours.encode()
         now = internal.ClusterVersion(version="3.4.0").SerializeToString()
         await member.propose_and_wait(Command.CLUSTER_VERSION, now)

@@ -67,7 +67,7 @@ class Competition:
             except tercet.TercetError:
                 await world.clock.sleep(0.1)
 
-    async def _hold(self, db: tercet.Database, world: World) -> None:
+    async def _hold(self, db: tercet.Client, world: World) -> None:
         while True:
             async with db.lock("l", ttl=TTL) as held:
                 self.holders.append(held.revision)

@@ -105,11 +105,11 @@ def test_requests_of_several_clients_share_entries_and_each_call_has_its_own_out
                     callers.start_soon(note, db)
                     callers.start_soon(ask_in_vain, db)
 
-        async def note(db: tercet.Database) -> None:
+        async def note(db: tercet.Client) -> None:
             for _ in range(5):
                 counts.append(await db.call(Ledger.note, "it"))
 
-        async def ask_in_vain(db: tercet.Database) -> None:
+        async def ask_in_vain(db: tercet.Client) -> None:
             for _ in range(5):
                 with pytest.raises(tercet.Rejected, match=r"^it\? Be certain$"):
                     await db.call(Ledger.note, "it?")
@@ -285,7 +285,7 @@ async def test_what_is_answered_was_done_once_and_nothing_twice(world: tercet.Si
             for _ in range(8):
                 callers.start_soon(call, db)
 
-    async def call(db: tercet.Database) -> None:
+    async def call(db: tercet.Client) -> None:
         for number in islice(numbers, 20):
             try:
                 assert await db.call(Ledger.note, f"{number}") == 1

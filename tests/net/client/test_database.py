@@ -9,7 +9,7 @@ import trio
 
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client, open_client
+from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.world import World
 from tercet.sim.cluster import SIGNED_TOKENS
 
@@ -155,7 +155,7 @@ def test_an_optimistic_transaction_runs_again_when_others_came_between() -> None
             assert await txn.get("total") == str(total)
             return total
 
-        async def program(db: tercet.Database) -> None:
+        async def program(db: tercet.Client) -> None:
             for _ in range(20):
                 await db.transaction(add)
 
@@ -226,7 +226,7 @@ def test_whoever_holds_watches_or_reads_outlives_its_token() -> None:
         await _enable_auth(setting)
         sim, seen = setting.sim, list[str | None]()
 
-        async def read(db: tercet.Database, after: float) -> None:
+        async def read(db: tercet.Client, after: float) -> None:
             await sim.sleep(after)
             seen.append(await db.get("a"))
 
@@ -254,7 +254,7 @@ async def _add_user(setting: Setting, name: str) -> None:
         await client.call("/etcdserverpb.Auth/UserAdd", request, rpc.AuthUserAddResponse.FromString)
 
 
-async def _token_of_root(client: Client) -> str:
+async def _token_of_root(client: RpcClient) -> str:
     request = rpc.AuthenticateRequest(name="root", password="secret")
     read = rpc.AuthenticateResponse.FromString
     return str((await client.call("/etcdserverpb.Auth/Authenticate", request, read)).token)

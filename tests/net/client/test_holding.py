@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.world import World
 
 from .world import Setting, with_cluster
@@ -89,7 +89,7 @@ def test_one_at_a_time_holds_a_lock_and_tokens_rise() -> None:
         inside: list[str] = []
         tokens: list[int] = []
 
-        async def program(db: tercet.Database) -> None:
+        async def program(db: tercet.Client) -> None:
             for _ in range(5):
                 async with db.lock("jobs/7") as held:
                     inside.append("")
@@ -125,7 +125,7 @@ def test_a_lock_passes_on_when_its_holder_dies() -> None:
     async def test(setting: Setting) -> None:
         holding = trio.Event()
 
-        async def hold(db: tercet.Database) -> None:
+        async def hold(db: tercet.Client) -> None:
             async with db.lock("l", ttl=3):
                 holding.set()
                 await trio.sleep_forever()
@@ -144,15 +144,15 @@ def test_who_waits_takes_another_lease_when_somebody_revokes_the_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test(setting: Setting) -> None:
-        grant, granted = Client.lease_grant, []
+        grant, granted = RpcClient.lease_grant, []
 
-        async def grant_and_revoke(client: Client, ttl: int, **options: Any) -> Any:
+        async def grant_and_revoke(client: RpcClient, ttl: int, **options: Any) -> Any:
             granted.append(lease := await grant(client, ttl, **options))
             if len(granted) % 2:
                 await client.lease_revoke(lease.id)
             return lease
 
-        monkeypatch.setattr(Client, "lease_grant", grant_and_revoke)
+        monkeypatch.setattr(RpcClient, "lease_grant", grant_and_revoke)
         async with setting.connect() as db:
             async with db.lock("l") as held:
                 assert held.lease.id == granted[1].id
@@ -167,7 +167,7 @@ def test_who_stands_in_line_outlives_its_lease() -> None:
     async def test(setting: Setting) -> None:
         sim, held = setting.sim, list[float]()
 
-        async def wait(db: tercet.Database) -> None:
+        async def wait(db: tercet.Client) -> None:
             async with db.lock("l", ttl=2):
                 held.append(sim.now)
 
@@ -225,7 +225,7 @@ def test_a_semaphore_lets_so_many_in_and_no_more() -> None:
         inside: list[str] = []
         most = 0
 
-        async def program(db: tercet.Database) -> None:
+        async def program(db: tercet.Client) -> None:
             nonlocal most
             async with db.semaphore("gpu", 2):
                 inside.append("")
@@ -246,13 +246,13 @@ def test_everybody_sees_who_leads_and_who_follows_when_it_resigns() -> None:
     async def test(setting: Setting) -> None:
         seen: list[str | None] = []
 
-        async def look_on(db: tercet.Database) -> None:
+        async def look_on(db: tercet.Client) -> None:
             async for leader in db.election("boss").leaders():
                 seen.append(None if leader is None else leader.value)
                 if leader is not None and leader.value == "b":
                     return
 
-        async def lead(db: tercet.Database) -> None:
+        async def lead(db: tercet.Client) -> None:
             await setting.sim.sleep(0.5)
             async with db.election("boss").campaign("a") as office:
                 setting.start("b", follow)
@@ -260,7 +260,7 @@ def test_everybody_sees_who_leads_and_who_follows_when_it_resigns() -> None:
                 await office.proclaim("a, still")
                 await setting.sim.sleep(1.0)
 
-        async def follow(db: tercet.Database) -> None:
+        async def follow(db: tercet.Client) -> None:
             async with db.election("boss").campaign("b"):
                 await setting.ended("onlooker")
 

@@ -10,7 +10,7 @@ import trio
 
 import tercet
 from tercet.net.client.recipes import ownership
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.watch import Watch
 
 from .world import Setting, with_cluster
@@ -18,19 +18,19 @@ from .world import Setting, with_cluster
 #: Seconds; long, so that no expiry explains what a test observes.
 TTL = 60
 
-Scope = Callable[[tercet.Database], AbstractAsyncContextManager[object]]
-Eviction = Callable[[Client, tercet.KeyValue[bytes]], Awaitable[object]]
+Scope = Callable[[tercet.Client], AbstractAsyncContextManager[object]]
+Eviction = Callable[[RpcClient, tercet.KeyValue[bytes]], Awaitable[object]]
 
 
 @asynccontextmanager
-async def take_job(db: tercet.Database) -> AsyncIterator[None]:
+async def take_job(db: tercet.Client) -> AsyncIterator[None]:
     await db.queue("x").put("job")
     async with db.queue("x").take(ttl=TTL):
         yield
 
 
 @asynccontextmanager
-async def lease_with_key(db: tercet.Database) -> AsyncIterator[None]:
+async def lease_with_key(db: tercet.Client) -> AsyncIterator[None]:
     async with db.lease(TTL) as lease:
         await db.put("x/key", "", lease=lease)
         yield
@@ -51,7 +51,7 @@ EVICTIONS: dict[str, Eviction] = {
 }
 
 
-async def evict(db: tercet.Database, eviction: str) -> None:
+async def evict(db: tercet.Client, eviction: str) -> None:
     """Act as an operator on the newest key below ``x/`` that has a lease."""
     leased = [row for row in await db.range(prefix=b"x/") if row.lease]
     await EVICTIONS[eviction](db._client, max(leased, key=lambda row: row.create_revision))
@@ -101,7 +101,7 @@ def test_waiter_notices_a_release_that_its_watch_misses(monkeypatch: pytest.Monk
     monkeypatch.setattr(Watch, "receive", receive_nothing)
 
     async def test(setting: Setting) -> None:
-        async def wait(db: tercet.Database) -> None:
+        async def wait(db: tercet.Client) -> None:
             async with db.lock("x", ttl=TTL, wait=40):
                 pass
 
@@ -159,7 +159,7 @@ def test_job_is_not_reported_done_when_its_claim_is_lost_just_before_completion(
 ) -> None:
     confirm_key = ownership.confirm_key
 
-    async def confirm_then_delete(client: Client, owned: ownership.OwnedKey) -> None:
+    async def confirm_then_delete(client: RpcClient, owned: ownership.OwnedKey) -> None:
         await confirm_key(client, owned)
         await client.delete(owned.key)
 
@@ -206,7 +206,7 @@ def test_evicted_waiter_queues_again_and_does_not_overtake_the_holder(eviction: 
     async def test(setting: Setting) -> None:
         order: list[str] = []
 
-        async def wait(db: tercet.Database) -> None:
+        async def wait(db: tercet.Client) -> None:
             async with db.lock("x", ttl=TTL, wait=10):
                 await setting.sim.sleep(0.1)
                 order.append("waiter")

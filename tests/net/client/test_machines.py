@@ -8,7 +8,7 @@ import tercet
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import auth_pb2, machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.state_machines import _reader
 from tercet.sim.faults.operator import ask
 
@@ -113,7 +113,7 @@ def test_anonymous_client_learns_nothing_about_state_machines() -> None:
     with_cluster(test, options=OPTIONS)
 
 
-async def _make_users(client: Client) -> None:
+async def _make_users(client: RpcClient) -> None:
     for name, role in (("root", "root"), ("reader", "readers")):
         await ask(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password="r"))
         await ask(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name=role))

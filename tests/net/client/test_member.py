@@ -106,7 +106,7 @@ def test_three_programs_are_a_cluster_that_survives_any_of_them(seed: int) -> No
         assert answered[name] - 1 <= counted[name] <= answered[name] + unknown[name] + 1
 
 
-async def use_everything(db: tercet.Database) -> None:
+async def use_everything(db: tercet.Client) -> None:
     """One call of each kind: plain ones, streams of answers, streams both ways."""
     revision = await db.put("a/1", "one")
     assert await db.get("a/1") == "one"
@@ -144,7 +144,7 @@ def test_many_calls_at_once_have_an_answer_each() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         answers: list[int] = []
 
-        async def call(db: tercet.Database) -> None:
+        async def call(db: tercet.Client) -> None:
             for _ in range(3):
                 answers.append(await db.call(Counter.add, "ann"))
 
@@ -222,27 +222,27 @@ def test_a_program_that_blocks_its_loop_loses_the_lead_and_nothing_else() -> Non
     run(test, clients=3)
 
 
-async def until_refused(db: tercet.Database) -> None:
+async def until_refused(db: tercet.Client) -> None:
     """Put until there is an error."""
     while True:
         await db.put("a", "x" * 1_000_000)
 
 
-async def several_until_refused(db: tercet.Database) -> None:
+async def several_until_refused(db: tercet.Client) -> None:
     """As ``until_refused``, in tasks whose errors come as a group."""
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(until_refused, db)
 
 
-async def for_ever(db: tercet.Database) -> None:
+async def for_ever(db: tercet.Client) -> None:
     """Put whatever happens."""
     while True:
         with suppress(tercet.TercetError):
             await db.put("a", "x" * 1_000_000)
 
 
-async def own_error(db: tercet.Database) -> None:
+async def own_error(db: tercet.Client) -> None:
     """Make another error of that of a call."""
     try:
         await until_refused(db)
@@ -398,7 +398,7 @@ async def test_what_a_failing_disk_has_not_confirmed_is_told_to_nobody(
     def fail(descriptor: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    async def watch(db: tercet.Database) -> None:
+    async def watch(db: tercet.Client) -> None:
         async with db.watch("a") as events:
             async for event in events:
                 told.append(event)

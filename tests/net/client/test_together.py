@@ -18,7 +18,7 @@ def test_a_barrier_lets_parties_begin_and_end_together() -> None:
     async def test(setting: Setting) -> None:
         log: list[tuple[int, str]] = []
 
-        async def program(number: int, db: tercet.Database) -> None:
+        async def program(number: int, db: tercet.Client) -> None:
             await setting.sim.sleep(number * 0.4)
             async with db.barrier("phase", 3) as revision:
                 log.append((revision, "in"))
@@ -41,7 +41,7 @@ def test_a_barrier_lets_parties_begin_and_end_together() -> None:
 
 def test_nobody_waits_for_a_party_that_died() -> None:
     async def test(setting: Setting) -> None:
-        async def die(db: tercet.Database) -> None:
+        async def die(db: tercet.Client) -> None:
             async with db.barrier("phase", 2, ttl=2):
                 await trio.sleep_forever()
 
@@ -59,7 +59,7 @@ def test_every_job_is_done_in_order_and_once_while_all_is_well() -> None:
     async def test(setting: Setting) -> None:
         done: list[str] = []
 
-        async def work(db: tercet.Database) -> None:
+        async def work(db: tercet.Client) -> None:
             while True:
                 async with db.queue("jobs").take() as job:
                     done.append(job.value)
@@ -86,7 +86,7 @@ def test_a_job_comes_back_when_its_worker_dies_or_raises() -> None:
     async def test(setting: Setting) -> None:
         taken = trio.Event()
 
-        async def die(db: tercet.Database) -> None:
+        async def die(db: tercet.Client) -> None:
             async with db.queue("jobs").take(ttl=2):
                 taken.set()
                 await trio.sleep_forever()
@@ -112,7 +112,7 @@ def test_who_waits_for_a_job_outlives_its_lease() -> None:
     async def test(setting: Setting) -> None:
         sim, done = setting.sim, list[str]()
 
-        async def work(db: tercet.Database) -> None:
+        async def work(db: tercet.Client) -> None:
             async with db.queue("jobs").take(ttl=2) as job:
                 done.append(job.value)
 
@@ -137,7 +137,7 @@ def test_an_instance_goes_on_serving_while_the_cluster_refuses_it() -> None:
         sim = setting.sim
         alarm = partial(rpc.AlarmRequest, memberID=1, alarm=rpc.NOSPACE)
 
-        async def serve(db: tercet.Database) -> None:
+        async def serve(db: tercet.Client) -> None:
             async with db.registry("web").register("10.0.0.1:80", ttl=2):
                 await trio.sleep_forever()
 
@@ -170,13 +170,13 @@ def test_a_registered_program_ends_as_any_other(end: type[BaseException]) -> Non
 
 def test_a_registry_knows_who_is_alive() -> None:
     async def test(setting: Setting) -> None:
-        async def serve(db: tercet.Database) -> None:
+        async def serve(db: tercet.Client) -> None:
             async with db.registry("web").register("10.0.0.1:80", "blue", ttl=2):
                 await trio.sleep_forever()
 
         seen: list[dict[str, str]] = []
 
-        async def balance(db: tercet.Database) -> None:
+        async def balance(db: tercet.Client) -> None:
             async for instances in db.registry("web").changes():
                 seen.append(instances)
 

@@ -31,7 +31,7 @@ async def next_within(setting: Setting, items: AsyncIterator[Item], seconds: flo
     return None
 
 
-async def write_elsewhere(db: tercet.Database, count: int) -> int:
+async def write_elsewhere(db: tercet.Client, count: int) -> int:
     return [await db.put("elsewhere", "", repeatable=True) for _ in range(count)][-1]
 
 
@@ -39,7 +39,7 @@ def disconnect(setting: Setting, member: str = "n1") -> None:
     setting.sim.network.reset_between(setting.sim.host("app"), setting.sim.host(member))
 
 
-async def save_snapshot(db: tercet.Database) -> bytes:
+async def save_snapshot(db: tercet.Client) -> bytes:
     call = (await db._client.connection()).start("/etcdserverpb.Maintenance/Snapshot")
     call.send(b"", end=True)
     snapshot = b""

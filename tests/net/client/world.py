@@ -20,11 +20,11 @@ class Setting:
         self.sim = sim
         self.cluster = cluster
 
-    def connect(self, **options: Any) -> tercet.Database:
+    def connect(self, **options: Any) -> tercet.Client:
         """A client of the host on which the caller runs."""
         return tercet.connect(*self.cluster.endpoints, **options)
 
-    def start(self, host: str, program: Callable[[tercet.Database], Awaitable[None]]) -> None:
+    def start(self, host: str, program: Callable[[tercet.Client], Awaitable[None]]) -> None:
         """Run ``program`` with a client on a host of its own."""
 
         async def run(_: World) -> None:

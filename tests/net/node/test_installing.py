@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from tercet.core.raft.types import Entry, HardState, SnapshotMeta
-from tercet.net.node.install_snapshot import Installing
+from tercet.net.node.install_snapshot import SnapshotInstaller
 from tercet.net.node.persist import Persister
 from tercet.net.world import Clock, World
 from tercet.sim.contract_runner import run_in_world
@@ -27,7 +27,7 @@ class Log:
 async def _install_while_writing(world: World) -> list[str]:
     seen: list[str] = []
     persister = Persister(Log(world.clock, seen), lambda batch: None)
-    installing = Installing(world.clock, persister)
+    installing = SnapshotInstaller(world.clock, persister)
 
     def owe(index: int) -> None:
         persister.owe(None, (Entry(1, index),), 1)

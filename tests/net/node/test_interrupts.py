@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from tercet.net.node.wakeup import Bed, Dormitory
+from tercet.net.node.wakeup import WaitList, Waker
 from tercet.net.real.thread_pool import DiskThreads
 
 
@@ -23,7 +23,7 @@ def ctrl_c() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    "sleep", [lambda: Bed().sleep(), lambda: Dormitory().sleep(), lambda: DiskThreads(1).run(lambda: None)]
+    "sleep", [lambda: Waker().sleep(), lambda: WaitList().sleep(), lambda: DiskThreads(1).run(lambda: None)]
 )
 def test_who_has_said_where_it_sleeps_comes_to_it(
     sleep: Callable[[], Awaitable[None]], monkeypatch: pytest.MonkeyPatch

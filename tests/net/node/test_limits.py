@@ -13,7 +13,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.raft.types import HeartbeatReply
 from tercet.core.rpc_errors import RpcError, Status
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.node.core_loop import CoreLoop, Limits
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -61,7 +61,7 @@ def url(name: str) -> tuple[str]:
 class Puts:
     """Puts one after another, none of which waits for the one before; what came of each, and when."""
 
-    def __init__(self, sim: SimWorld, client: Client) -> None:
+    def __init__(self, sim: SimWorld, client: RpcClient) -> None:
         self.sim = sim
         self.client = client
         self.done: list[int] = []

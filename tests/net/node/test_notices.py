@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tercet.core.machine import Command, Outcome
+from tercet.core.machine import ApplyResult, Command
 from tercet.core.raft.types import AppendRequest, HeartbeatRequest, Message
 from tercet.core.rpc_errors import RpcError
-from tercet.net.node.commit_notify import TURNS, Notices
+from tercet.net.node.commit_notify import TURNS, CommitNotifier
 
 from ..node_bench import Bench, on_bench, put
 
@@ -21,7 +21,7 @@ def append(commit: int, *, to: int = 2) -> AppendRequest:
 
 
 def test_an_append_tells_what_a_notice_would() -> None:
-    notices = Notices()
+    notices = CommitNotifier()
     assert notices.hold([notice(5), notice(5, to=3)]) == []
     assert notices.hold([append(5)]) == [append(5)]
     assert [notices.turned() for _ in range(TURNS)] == [*[[]] * (TURNS - 1), [notice(5, to=3)]]
@@ -29,14 +29,14 @@ def test_an_append_tells_what_a_notice_would() -> None:
 
 
 def test_an_older_append_does_not_and_the_newest_notice_counts() -> None:
-    notices = Notices()
+    notices = CommitNotifier()
     assert notices.hold([notice(5), notice(6), append(5)]) == [append(5)]
     assert [notices.turned() for _ in range(TURNS)][-1] == [notice(6)]
 
 
 def test_heartbeats_that_want_an_answer_or_give_one_leave_at_once() -> None:
     beats: list[Message] = [notice(5, quiet=False), notice(5, lost=True)]
-    notices = Notices()
+    notices = CommitNotifier()
     assert notices.hold(beats) == beats
     assert not notices
 
@@ -72,8 +72,8 @@ def test_a_notice_that_a_tick_has_brought_leaves_as_soon() -> None:
 
 def test_who_asks_again_when_answered_spares_the_followers_a_message() -> None:
     async def test(bench: Bench) -> None:
-        def again(outcome: Outcome | RpcError) -> None:
-            assert isinstance(outcome, Outcome)
+        def again(outcome: ApplyResult | RpcError) -> None:
+            assert isinstance(outcome, ApplyResult)
             bench.put(b"b")
 
         await bench.lead()

@@ -6,7 +6,7 @@ from tercet.core.machine import Command, Machine
 from tercet.core.raft.types import Change, ChangeKind, ConfChange, Event, Propose, ProposeConfChange
 from tercet.net.node.apply import Applier
 from tercet.net.node.interfaces import COMMAND_HEADER
-from tercet.net.node.proposal_queue import Proposing
+from tercet.net.node.proposal_queue import ProposalQueue
 
 ME, OTHER = 7, 8
 
@@ -19,11 +19,11 @@ def change_of(sequence: int, *, member: int = ME) -> ConfChange:
     return ConfChange((Change(ChangeKind.ADD_VOTER, 9),), context=data_of(sequence, member=member))
 
 
-def waiting_for(*sequences: int, batch_bytes: int = 1000) -> tuple[Proposing, Applier]:
+def waiting_for(*sequences: int, batch_bytes: int = 1000) -> tuple[ProposalQueue, Applier]:
     """Nothing to propose yet; clients wait for these."""
     applier = Applier(Machine(), ME)
     applier.waiters = {sequence: (lambda _: None, 10.0, 0) for sequence in sequences}
-    return Proposing(ME, applier, batch_bytes), applier
+    return ProposalQueue(ME, applier, batch_bytes), applier
 
 
 def proposed(events: list[Event]) -> list[bytes]:

@@ -12,7 +12,7 @@ from tercet.core.mvcc.hashing import hash_history
 from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.cooperative import restarting
-from tercet.net.server.read_scheduler import Turns
+from tercet.net.server.read_scheduler import ReadScheduler
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
@@ -171,7 +171,7 @@ def test_nothing_is_pinned_once_the_member_stops() -> None:
             finally:
                 closed.append(True)
 
-        turns = Turns()
+        turns = ReadScheduler()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(turns.run)
             turns.start(FakeCall(b"", {}), endless(), lambda _: None)

@@ -19,26 +19,26 @@ from tercet.core.wire.peer import (
     Call,
     Frame,
     Hello,
+    HelloReject,
     Ping,
-    Refusal,
     encode,
 )
 from tercet.net.peers.channel import Identity
 from tercet.net.peers.server import PeerServer
 from tercet.net.real.world import real_world
-from tercet.net.world import Connection, Hearing, World
+from tercet.net.world import Connection, ReceiveLoop, World
 
 __all__ = ["fuzz", "only_one"]
 
 CLUSTER = 0xC1
 
 
-def only_one(sender: int, urls: tuple[str, ...]) -> Refusal | None:
+def only_one(sender: int, urls: tuple[str, ...]) -> HelloReject | None:
     """Admit member 1 alone."""
-    return None if sender == 1 else Refusal(f"member {sender:x} is not part of this cluster")
+    return None if sender == 1 else HelloReject(f"member {sender:x} is not part of this cluster")
 
 
-class Script(Hearing):
+class Script(ReceiveLoop):
     """A connection that plays given chunks and then ends."""
 
     remote = "10.0.0.9:4711"

@@ -25,9 +25,9 @@ from tercet.core.wire.peer import (
     Batch,
     FrameDecoder,
     Hello,
+    HelloAck,
     Ping,
     Pong,
-    Welcome,
     encode,
 )
 
@@ -70,7 +70,7 @@ async def test_a_message_that_no_member_sends_closes_the_connection(message: Mes
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
-        assert FrameDecoder().feed(await connection.receive(4096)) == [Welcome(2)]
+        assert FrameDecoder().feed(await connection.receive(4096)) == [HelloAck(2)]
         await connection.send_all(encode(Batch((message,))))
         assert await connection.receive(4096) == b""
         assert one.received == []
@@ -95,7 +95,7 @@ async def test_a_greeting_alone_does_not_push_out_the_members_connection() -> No
         for _ in range(2):
             connection = await one.dial()
             await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
-            assert FrameDecoder().feed(await connection.receive(4096)) == [Welcome(2)]
+            assert FrameDecoder().feed(await connection.receive(4096)) == [HelloAck(2)]
             if not both:
                 await connection.send_all(encode(Ping()))
                 assert FrameDecoder().feed(await connection.receive(4096)) == [Pong()]

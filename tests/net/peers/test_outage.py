@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from tercet.core.wire.peer import Welcome, encode
+from tercet.core.wire.peer import HelloAck, encode
 from tercet.net.peers.channel import Identity
 from tercet.net.peers.transport import Peers
 from tercet.sim.world.world import SimWorld
@@ -22,7 +22,7 @@ def test_who_greets_and_hangs_up_at_once_is_dialled_once_a_second() -> None:
                 connection = await listener.accept()
                 dialled.append(sim.now)
                 await connection.receive(1000)
-                await connection.send_all(encode(Welcome(2)))
+                await connection.send_all(encode(HelloAck(2)))
                 connection.close()
 
         async with trio.open_nursery() as nursery:

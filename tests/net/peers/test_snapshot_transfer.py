@@ -18,11 +18,11 @@ from tercet.core.wire.peer import (
     FRAME_BYTES_MAX,
     FrameDecoder,
     PeerProtocolError,
+    SnapshotAck,
     SnapshotChunk,
     SnapshotEnd,
-    SnapshotHeld,
     SnapshotOffer,
-    SnapshotTaken,
+    SnapshotResult,
     encode,
     rows_checksum,
 )
@@ -142,7 +142,7 @@ class Ends:
         while True:
             connection = await listener.accept()
             await read_frames(connection, FrameDecoder(FRAME_BYTES_MAX))
-            await connection.send_all(encode(SnapshotHeld(0, 0)))
+            await connection.send_all(encode(SnapshotAck(0, 0)))
             deaf.append(connection)
 
     def received(self) -> dict[bytes, bytes]:
@@ -381,7 +381,7 @@ def test_a_snapshot_that_does_not_add_up_is_refused_and_forgotten() -> None:
     async def test(ends: Ends) -> None:
         end = SnapshotEnd(1, rows_checksum(ROWS, 0) ^ 1)
         said = await talk(ends, SnapshotOffer(7, REQUEST), SnapshotChunk(0, ROWS), end)
-        assert said[-1] == SnapshotTaken("the checksum of the snapshot does not match")
+        assert said[-1] == SnapshotResult("the checksum of the snapshot does not match")
         assert (ends.delivered, ends.discarded) == ([], 1)
         with pytest.raises(Corruption, match="is not here"):
             ends.receiver.take(META)
@@ -392,11 +392,11 @@ def test_a_snapshot_that_does_not_add_up_is_refused_and_forgotten() -> None:
 def test_while_one_waits_to_be_installed_no_other_is_taken() -> None:
     async def test(ends: Ends) -> None:
         whole = SnapshotChunk(0, ROWS), SnapshotEnd(1, rows_checksum(ROWS, 0))
-        assert SnapshotTaken("") in await talk(ends, SnapshotOffer(7, REQUEST), *whole)
-        busy = [SnapshotTaken("another snapshot is being installed")]
+        assert SnapshotResult("") in await talk(ends, SnapshotOffer(7, REQUEST), *whole)
+        busy = [SnapshotResult("another snapshot is being installed")]
         assert await talk(ends, SnapshotOffer(8, REQUEST), *whole) == busy
         ends.receiver.forget(taken=True)
-        assert SnapshotTaken("") in await talk(ends, SnapshotOffer(9, REQUEST), *whole)
+        assert SnapshotResult("") in await talk(ends, SnapshotOffer(9, REQUEST), *whole)
 
     between(test)
 
@@ -405,10 +405,10 @@ def test_a_newer_leaders_snapshot_takes_the_place_of_one_that_is_not_complete() 
     async def test(ends: Ends) -> None:
         newer = SnapshotRequest(sender=1, to=2, term=6, meta=META)
         await talk(ends, SnapshotOffer(7, newer), SnapshotChunk(0, ROWS))
-        older = [SnapshotTaken("a snapshot of term 6 is being received")]
+        older = [SnapshotResult("a snapshot of term 6 is being received")]
         assert await talk(ends, SnapshotOffer(8, REQUEST)) == older
-        assert await talk(ends, SnapshotOffer(7, newer)) == [SnapshotHeld(7, 1)], "it goes on"
-        assert await talk(ends, SnapshotOffer(9, newer)) == [SnapshotHeld(9, 0)]
+        assert await talk(ends, SnapshotOffer(7, newer)) == [SnapshotAck(7, 1)], "it goes on"
+        assert await talk(ends, SnapshotOffer(9, newer)) == [SnapshotAck(9, 0)]
         assert ends.discarded == 1
 
     between(test)
@@ -417,7 +417,7 @@ def test_a_newer_leaders_snapshot_takes_the_place_of_one_that_is_not_complete() 
 def test_a_gap_or_another_members_name_ends_the_connection() -> None:
     async def test(ends: Ends) -> None:
         await talk(ends, SnapshotOffer(7, REQUEST), SnapshotChunk(3, ROWS))
-        assert await talk(ends, SnapshotOffer(7, REQUEST)) == [SnapshotHeld(7, 0)]
+        assert await talk(ends, SnapshotOffer(7, REQUEST)) == [SnapshotAck(7, 0)]
         stranger = SnapshotRequest(sender=3, to=2, term=9, meta=META)
         assert await talk(ends, SnapshotOffer(8, stranger)) == []
         assert ends.discarded == 0

@@ -21,17 +21,17 @@ from tercet.core.wire.peer import (
     FORMAT_VERSION,
     FRAME_BYTES_MAX,
     MAGIC,
-    Answer,
     Batch,
     Call,
+    CallResponse,
     Frame,
     FrameDecoder,
     Hello,
+    HelloAck,
+    HelloReject,
     PeerProtocolError,
     Ping,
     Pong,
-    Refusal,
-    Welcome,
     encode,
     encode_batches,
 )
@@ -288,7 +288,7 @@ async def test_a_stranger_is_refused_with_the_reason(hello: Hello, reason: str) 
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(hello))
-        assert FrameDecoder().feed(await connection.receive(4096)) == [Refusal(reason)]
+        assert FrameDecoder().feed(await connection.receive(4096)) == [HelloReject(reason)]
         assert await connection.receive(4096) == b""
         connection.close()
 
@@ -297,7 +297,7 @@ async def test_a_message_in_another_members_name_closes_the_connection() -> None
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
-        assert FrameDecoder().feed(await connection.receive(4096)) == [Welcome(2)]
+        assert FrameDecoder().feed(await connection.receive(4096)) == [HelloAck(2)]
         await connection.send_all(encode(Batch((heartbeat(3, 2),))))
         assert await connection.receive(4096) == b""
         assert one.received == []
@@ -308,7 +308,7 @@ async def speaking(one: Harness) -> Connection:
     """A new connection on which member 1 has spoken."""
     connection = await one.dial()
     await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
-    assert FrameDecoder().feed(await connection.receive(4096)) == [Welcome(2)]
+    assert FrameDecoder().feed(await connection.receive(4096)) == [HelloAck(2)]
     await connection.send_all(encode(Ping()))
     assert FrameDecoder().feed(await connection.receive(4096)) == [Pong()]
     return connection
@@ -418,7 +418,7 @@ def test_thousands_of_fuzzed_streams_end_in_a_clean_close() -> None:
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 64, 4096])
 def test_a_decoder_does_not_care_how_the_bytes_are_cut(step: int) -> None:
     batch = Batch((heartbeat(1, 2),))
-    frames: list[Frame] = [Ping(), Call(1, "a", b"b" * 300), batch, Answer(1, 0, "", b"c"), Pong()]
+    frames: list[Frame] = [Ping(), Call(1, "a", b"b" * 300), batch, CallResponse(1, 0, "", b"c"), Pong()]
     data = b"".join(encode(frame) for frame in frames)
     decoder = FrameDecoder()
     assert [f for i in range(0, len(data), step) for f in decoder.feed(data[i : i + step])] == frames
@@ -525,7 +525,7 @@ async def test_who_is_not_known_yet_is_dialled_back_until_it_is_removed() -> Non
 
 async def test_a_removed_member_is_told_so_by_whom_it_dials() -> None:
     async with harness() as one:
-        one.server._may = lambda sender, urls: Refusal("gone", removed=True)
+        one.server._may = lambda sender, urls: HelloReject("gone", removed=True)
         told = trio.Event()
         peers = one.peers(Identity(CLUSTER, 1))
         peers.on_removed = told.set

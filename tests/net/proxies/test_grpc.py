@@ -15,7 +15,7 @@ from tercet.core.wire.proto import lock_pb2 as lock
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.client.rpc.channel import Call
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.connection import GrpcConnection
 from tercet.net.client.rpc.response import framed
 from tercet.net.config import MemberConfig
@@ -187,7 +187,7 @@ def test_a_watcher_that_reads_late_is_sent_everything() -> None:
         watcher, endpoint = Watcher(), _Endpoint(world)
         endpoint.call.feed(framed(b"") * count)
         endpoint.call.finish(None)
-        relay = Relay(cast("Client", endpoint))
+        relay = Relay(cast("RpcClient", endpoint))
         await relay.stream["/etcdserverpb.Watch/Watch"](cast("StreamCall", watcher))
         return watcher.got
 
@@ -208,7 +208,7 @@ def test_requests_that_the_endpoint_does_not_take_are_left_to_the_client() -> No
 
     async def flood(world: World) -> int:
         client, endpoint = Eager(), _Endpoint(world)
-        relay = Relay(cast("Client", endpoint))
+        relay = Relay(cast("RpcClient", endpoint))
         with world.clock.timeout(0.001):
             await relay.stream["/etcdserverpb.Lease/LeaseKeepAlive"](cast("StreamCall", client))
         return client.asked

@@ -17,7 +17,7 @@ from tercet.net.config import MemberConfig, ProxyMode
 from tercet.net.connection_limits import OWN_DESCRIPTORS
 from tercet.net.dial import Dialer
 from tercet.net.proxies.v2.server import run_proxy, starts_as_proxy
-from tercet.net.startup.http_client import Answer, ask
+from tercet.net.startup.http_client import Response, ask
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.contract_runner import run_in_world
@@ -43,7 +43,7 @@ class Scene:
     async def proxy(self, config: MemberConfig = CONFIG) -> None:
         await self._nursery.start(run_proxy, self.world, config)
 
-    async def ask(self, target: str, method: str = "GET", value: str = "") -> Answer:
+    async def ask(self, target: str, method: str = "GET", value: str = "") -> Response:
         form = f"value={value}" if value else ""
         return await ask(Dialer(self.world), PROXY, target, method=method, form=form)
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import trio
 
-from tercet.net.real.asyncio_bridge import Visit
+from tercet.net.real.asyncio_bridge import AsyncioScope
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
 
@@ -82,7 +82,7 @@ def bridged(test: Callable[[Service, Any], Awaitable[None]]) -> Callable[[], Non
 
     async def main() -> None:
         service = Service()
-        async with asyncio.timeout(TIMEOUT), Visit(service) as proxy:
+        async with asyncio.timeout(TIMEOUT), AsyncioScope(service) as proxy:
             await test(service, proxy)
 
     return lambda: asyncio.run(main())
@@ -213,7 +213,7 @@ async def test_cancelled_callback_does_not_end_the_trio_thread(service: Service,
 
 def test_closing_fails_pending_and_later_calls_with_a_clear_error() -> None:
     async def main() -> None:
-        async with Visit(Service()) as proxy:
+        async with AsyncioScope(Service()) as proxy:
             pending = asyncio.create_task(proxy.hang())
             await anext(proxy)
         for call in (pending, proxy.hang()):
@@ -229,7 +229,7 @@ def test_closing_with_a_scope_in_an_abandoned_generator_cancels_no_task() -> Non
             yield 1
 
     async def main() -> None:
-        async with Visit(Service()) as proxy:
+        async with AsyncioScope(Service()) as proxy:
             generator = items(proxy)
             assert await anext(generator) == 1
 
@@ -239,7 +239,7 @@ def test_closing_with_a_scope_in_an_abandoned_generator_cancels_no_task() -> Non
 def test_cancelled_connect_leaves_no_thread() -> None:
     async def main() -> None:
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0), Visit(Service()):
+            async with asyncio.timeout(0), AsyncioScope(Service()):
                 await asyncio.Event().wait()
 
     before = set(threading.enumerate())

@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 
 import trio
 
-from tercet.net.connection_limits import Places
+from tercet.net.connection_limits import ConnectionLimiter
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall, StreamHandler, UnaryCall, UnaryHandler
 from tercet.net.server.handler_errors import Http1Handler
-from tercet.net.server.limits import FrontLimits
-from tercet.net.server.mux import Front
+from tercet.net.server.limits import ServerLimits
+from tercet.net.server.mux import ClientServer
 
 
 @dataclass
@@ -40,16 +40,16 @@ async def echo_stream(call: StreamCall) -> None:
 
 @contextlib.asynccontextmanager
 async def serving(
-    services: Services, *, http1: Http1Handler | None = None, limits: FrontLimits | None = None
-) -> AsyncIterator[tuple[Front, str]]:
+    services: Services, *, http1: Http1Handler | None = None, limits: ServerLimits | None = None
+) -> AsyncIterator[tuple[ClientServer, str]]:
     """A front on a free port; gives it and its ``host:port``."""
     world = real_world("front-test", write_log=lambda line: None)
-    front = Front(world, services, http1, limits=limits)
+    front = ClientServer(world, services, http1, limits=limits)
     listener = await world.net.listen("127.0.0.1", 0)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(front.run)
-            nursery.start_soon(Places(world, "client", 1000).fill, listener, front.serve)
+            nursery.start_soon(ConnectionLimiter(world, "client", 1000).fill, listener, front.serve)
             yield front, listener.address
             nursery.cancel_scope.cancel()
     finally:
@@ -64,11 +64,11 @@ async def main(port: int) -> None:
 
     services = Services({"/etcdserverpb.KV/Put": put}, {"/etcdserverpb.Watch/Watch": echo_stream})
     world = real_world("front-bench")
-    front = Front(world, services)
+    front = ClientServer(world, services)
     listener = await world.net.listen("127.0.0.1", port)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(front.run)
-        await Places(world, "client", 1000).fill(listener, front.serve)
+        await ConnectionLimiter(world, "client", 1000).fill(listener, front.serve)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from tercet.core.machine import Alarm
-from tercet.core.mvcc.counters import Tally
+from tercet.core.mvcc.counters import Counters
 from tercet.core.rpc_errors import LEASE_NOT_FOUND
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -34,7 +34,7 @@ class Machine:
     alarms: tuple[Alarm, ...] = ()
     revision: int = 7
     apply_version: Any = field(default_factory=lambda: SimpleNamespace(active=1))
-    tally: Tally = field(default_factory=Tally)
+    tally: Counters = field(default_factory=Counters)
     store: Any = field(
         default_factory=lambda: type("S", (), {"compacted": -1, "live_count": lambda _: 3, "data_bytes": 9})()
     )

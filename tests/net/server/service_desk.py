@@ -11,7 +11,7 @@ import trio
 from google.protobuf.message import Message
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Command, Machine, Outcome, encode_command
+from tercet.core.machine import ApplyResult, Command, Machine, encode_command
 from tercet.core.members import MemberCommand, MemberView, conf_change
 from tercet.core.mvcc.chunks import missing_value
 from tercet.core.mvcc.store import Store
@@ -70,7 +70,7 @@ class FakeMember:
         self,
         kind: int,
         payload: bytes,
-        done: Callable[[Outcome | RpcError], None],
+        done: Callable[[ApplyResult | RpcError], None],
         deadline: float | None = None,
     ) -> None:
         self.proposed.append(kind)
@@ -87,7 +87,7 @@ class FakeMember:
         for replicate in held or ():
             replicate()
 
-    def _replicate(self, kind: int, payload: bytes, done: Callable[[Outcome | RpcError], None]) -> None:
+    def _replicate(self, kind: int, payload: bytes, done: Callable[[ApplyResult | RpcError], None]) -> None:
         data = encode_command(kind, self.member_id, 1, payload)  # type: ignore[arg-type]
         outcome = self.machine.apply(Entry(self.term, self.machine.applied_index + 1, data))
         done(outcome)
@@ -99,7 +99,7 @@ class FakeMember:
         self,
         command: MemberCommand,
         payload: bytes,
-        done: Callable[[Outcome | RpcError], None],
+        done: Callable[[ApplyResult | RpcError], None],
         deadline: float | None = None,
     ) -> None:
         self.proposed.append(command)

@@ -22,15 +22,15 @@ from tercet.core.wire.grpc import MessageReader, frame_message
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.net.config import MemberConfig
-from tercet.net.connection_limits import Places
+from tercet.net.connection_limits import ConnectionLimiter
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall, UnaryCall
 from tercet.net.server.grpc.metrics import front_samples
 from tercet.net.server.http.connection import make_site_handler, only_http
-from tercet.net.server.http.fast_path import Reply, ShortRequest
-from tercet.net.server.http.handlers import Pages
-from tercet.net.server.limits import FrontLimits
-from tercet.net.server.mux import Front
+from tercet.net.server.http.fast_path import FastRequest, Reply
+from tercet.net.server.http.handlers import Handlers
+from tercet.net.server.limits import ServerLimits
+from tercet.net.server.mux import ClientServer
 from tercet.net.world import Connection, World
 
 from ...core.wire.http2_tools import DATA, GOAWAY, HEADERS, Frame, frame, split_frames
@@ -264,20 +264,20 @@ async def test_a_cut_preface_is_still_http2() -> None:
 class Faulty:
     """Pages that nobody can serve."""
 
-    def take(self, request: ShortRequest, reply: Reply) -> bool:
+    def take(self, request: FastRequest, reply: Reply) -> bool:
         raise Corruption("damaged") if request.target == b"/bad" else OSError("a fault of ours")
 
 
 @pytest.mark.parametrize("shared", [True, False], ids=["the port of gRPC", "a port of its own"])
 async def test_a_fault_ends_its_http_connection_alone_but_for_what_must_stop_the_member(shared: bool) -> None:
-    handler = make_site_handler(Pages(Node(), MemberConfig(), Methods()), Faulty())
+    handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), Faulty())
     log: list[str] = []
     world = real_world("front-test", write_log=log.append)
-    serve = Front(world, Services(), handler).serve if shared else only_http(world, handler)
+    serve = ClientServer(world, Services(), handler).serve if shared else only_http(world, handler)
     listener = await world.net.listen("127.0.0.1", 0)
     with pytest.raises(ExceptionGroup) as stopped:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(Places(world, "client", 10).fill, listener, serve)
+            nursery.start_soon(ConnectionLimiter(world, "client", 10).fill, listener, serve)
             for path in ("fault", "fault", "bad"):
                 async with _client(listener.address) as client:
                     await client.transport.send_all(f"GET /{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
@@ -305,7 +305,7 @@ async def test_a_disk_that_fails_a_read_is_not_taken_for_a_client_that_has_gone(
 
 
 async def test_a_client_that_says_nothing_is_let_go() -> None:
-    limits = FrontLimits(first_bytes_seconds=0.05)
+    limits = ServerLimits(first_bytes_seconds=0.05)
     async with serving(Services(), limits=limits) as (_, address), _client(address) as client:
         with trio.fail_after(90):
             assert await client.transport.receive(10) == b""
@@ -323,7 +323,7 @@ async def test_the_first_client_may_be_greeted_before_anybody_waits_for_it() -> 
 
 @pytest.mark.parametrize("size", [3, 20, len(PREFACE), len(PREFACE) + 5])
 async def test_a_client_that_stops_in_the_middle_of_its_greeting_is_let_go(size: int) -> None:
-    limits = FrontLimits(first_bytes_seconds=0.05)
+    limits = ServerLimits(first_bytes_seconds=0.05)
     async with serving(Services(), limits=limits) as (_, address), _client(address) as client:
         await client.transport.send_all((PREFACE + settings_frame(()))[:size])
         with trio.fail_after(90):
@@ -385,7 +385,7 @@ async def test_the_sender_of_a_stream_waits_for_a_slow_client() -> None:
             await call.send(bytes(30_000))
             sent.append(number)
 
-    limits = FrontLimits(stream_queue_bytes=100_000)
+    limits = ServerLimits(stream_queue_bytes=100_000)
     async with (
         serving(Services(stream={WATCH: stream}), limits=limits) as (_, address),
         _client(address) as client,
@@ -418,7 +418,7 @@ async def test_a_long_stream_goes_on_though_its_client_says_nothing_more() -> No
 
 
 async def test_a_client_that_takes_nothing_of_a_large_answer_is_cut_in_the_end() -> None:
-    limits = FrontLimits(stall_seconds=0.05, keepalive_seconds=0.05, keepalive_timeout=90.0)
+    limits = ServerLimits(stall_seconds=0.05, keepalive_seconds=0.05, keepalive_timeout=90.0)
     large = Services({PUT: lambda call: call.reply(bytes(9 << 20))})
     async with serving(large, limits=limits) as (_, address), _client(address) as client:
         await _ask(client, PUT, wide=False)
@@ -449,7 +449,7 @@ async def test_a_client_that_does_not_read_is_paused_and_then_cut(reads_later: b
         call.reply(bytes(1_000_000))
 
     stall = 60.0 if reads_later else 0.05
-    limits = FrontLimits(pause_bytes=100_000, stall_seconds=stall, http2=Http2Limits())
+    limits = ServerLimits(pause_bytes=100_000, stall_seconds=stall, http2=Http2Limits())
     async with serving(Services({PUT: big}), limits=limits) as (front, address), _client(address) as client:
         huge = settings_frame(((4, 2**31 - 1),)) + struct.pack(">HBBBII", 0, 4, 8, 0, 0, 2**30)
         encoder = client.h2.encoder

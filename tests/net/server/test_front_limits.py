@@ -13,11 +13,11 @@ from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.net.cli.server.command_line import parse
 from tercet.net.config import MemberConfig
-from tercet.net.member import Running, run_member
+from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
 from tercet.net.server.call import StreamCall, UnaryCall
 from tercet.net.server.grpc.metrics import front_samples
-from tercet.net.server.limits import FrontLimits, front_limits
+from tercet.net.server.limits import ServerLimits, front_limits
 
 from .front_server import Services, serving
 from .test_front import _client
@@ -25,12 +25,12 @@ from .test_front import _client
 MAX_CONCURRENT_STREAMS = 3
 
 
-def limits_of(*words: str) -> FrontLimits:
+def limits_of(*words: str) -> ServerLimits:
     return front_limits(parse(words, {}).config)
 
 
 def test_without_flags_the_limits_are_the_fronts_own() -> None:
-    assert limits_of() == FrontLimits()
+    assert limits_of() == ServerLimits()
 
 
 @pytest.mark.parametrize(("text", "wanted"), [
@@ -78,7 +78,7 @@ async def test_a_member_announces_its_max_concurrent_streams(tmp_path: Path) -> 
     world = real_world("n1", write_log=lambda line: None)
     with trio.fail_after(90):
         async with trio.open_nursery() as nursery:
-            running: Running = await nursery.start(partial(run_member, world, config))
+            running: RunningMember = await nursery.start(partial(run_member, world, config))
             port = int(running.client_addresses[0].rpartition(":")[2])
             connection = await world.net.connect("127.0.0.1", port)
             await connection.send_all(PREFACE + settings_frame(()))

@@ -8,7 +8,7 @@ import trio
 
 from tercet.net.config import MemberConfig
 from tercet.net.server.http.connection import IDLE_SECONDS, make_http1_handler, make_site_handler
-from tercet.net.server.http.handlers import Answer, Pages, Request
+from tercet.net.server.http.handlers import Handlers, Request, Response
 from tercet.net.world import Connection, World
 from tercet.sim.contract_runner import run_in_world
 
@@ -66,9 +66,9 @@ def test_a_client_that_never_finishes_its_body_is_let_go() -> None:
     assert run_in_world(_linger_in_a_body, seed=7) == b""
 
 
-class _LargePage(Pages):
-    async def answer(self, world: World, request: Request) -> Answer:
-        return Answer(200, [], bytes(8 << 20))
+class _LargePage(Handlers):
+    async def answer(self, world: World, request: Request) -> Response:
+        return Response(200, [], bytes(8 << 20))
 
 
 async def _ask_and_read(world: World, seconds: float) -> int:

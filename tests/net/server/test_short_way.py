@@ -8,8 +8,8 @@ import trio
 
 from tercet.net.config import MemberConfig
 from tercet.net.server.http.connection import make_site_handler
-from tercet.net.server.http.fast_path import Keep, Reply, ShortRequest
-from tercet.net.server.http.handlers import Pages
+from tercet.net.server.http.fast_path import FastRequest, Keep, Reply
+from tercet.net.server.http.handlers import Handlers
 from tercet.net.world import Connection, World
 from tercet.sim.contract_runner import run_in_world
 
@@ -29,7 +29,7 @@ class Echo:
         self._world = world
         self._nursery = nursery
 
-    def take(self, request: ShortRequest, reply: Reply) -> bool:
+    def take(self, request: FastRequest, reply: Reply) -> bool:
         body = request.method + b" " + request.target + b" " + request.body
         if request.target.startswith(b"/late/long"):
             self._nursery.start_soon(self._much_later, request)
@@ -47,7 +47,7 @@ class Echo:
         await self._world.clock.sleep(1)
         reply(201, b"", body)
 
-    async def _much_later(self, request: ShortRequest) -> None:
+    async def _much_later(self, request: FastRequest) -> None:
         await self._world.clock.sleep(5)
         request.reply_in_pieces(b"", _long)
 
@@ -57,7 +57,7 @@ def talk(*pieces: bytes, half_close: bool = False, pause: float = 0.1) -> bytes:
 
     async def run(world: World) -> bytes:
         async with trio.open_nursery() as nursery:
-            pages = Pages(Node(), MemberConfig(), Methods())
+            pages = Handlers(Node(), MemberConfig(), Methods())
             handler = make_site_handler(pages, Echo(world, nursery))
             listener = await world.net.listen("0.0.0.0", 80)
 
@@ -132,7 +132,7 @@ def test_a_request_without_a_host_is_refused_by_the_long_way() -> None:
 def test_a_client_may_take_minutes_to_read_a_long_answer() -> None:
     async def run(world: World) -> tuple[int, float]:
         async with trio.open_nursery() as nursery:
-            handler = make_site_handler(Pages(Node(), MemberConfig(), Methods()), Echo(world, nursery))
+            handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), Echo(world, nursery))
             listener = await world.net.listen("0.0.0.0", 80)
 
             async def one() -> None:
@@ -160,7 +160,7 @@ def test_a_long_answer_to_a_client_that_has_gone_harms_nobody() -> None:
     async def run(world: World) -> bool:
         ended = trio.Event()
         async with trio.open_nursery() as nursery:
-            handler = make_site_handler(Pages(Node(), MemberConfig(), Methods()), Echo(world, nursery))
+            handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), Echo(world, nursery))
             listener = await world.net.listen("0.0.0.0", 80)
 
             async def one() -> None:
@@ -189,7 +189,7 @@ class Promising:
         self.keep: list[Keep] = []
         self.left = 0
 
-    def take(self, request: ShortRequest, reply: Reply) -> bool:
+    def take(self, request: FastRequest, reply: Reply) -> bool:
         if request.target == b"/now":
             reply(200, b"", b"now")
         else:
@@ -242,7 +242,7 @@ def test_who_goes_before_a_promised_answer_is_forgotten() -> None:
 
 async def _served(world: World, nursery: trio.Nursery, pages: Promising) -> Connection:
     """A client's end of a connection to these pages."""
-    handler = make_site_handler(Pages(Node(), MemberConfig(), Methods()), pages)
+    handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), pages)
     listener = await world.net.listen("0.0.0.0", 80)
 
     async def one() -> None:

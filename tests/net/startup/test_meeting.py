@@ -11,8 +11,8 @@ from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.client.rpc import open_client
 from tercet.net.dial import Dialer
 from tercet.net.startup.discovery_srv import DiscoveryFailed
-from tercet.net.startup.discovery_v2 import Directory
-from tercet.net.startup.discovery_v3 import Registry
+from tercet.net.startup.discovery_v2 import V2Discovery
+from tercet.net.startup.discovery_v3 import V3Discovery
 from tercet.net.world import Listener, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
@@ -35,7 +35,7 @@ def beside_a_service(test: Callable[[World], Awaitable[None]]) -> None:
 def test_who_waits_is_woken_when_the_service_has_compacted_what_happened() -> None:
     async def test(world: World) -> None:
         async with open_client(world, ["http://n1:2379"]) as client:
-            registry = Registry(world, client, "tok")
+            registry = V3Discovery(world, client, "tok")
             await client.put(b"/_etcd/registry/tok/_config/size", b"2")
             place = await registry.look()
             await registry.enter("1", "a=http://a:2380")
@@ -53,7 +53,7 @@ def test_who_may_not_enter_is_told_why() -> None:
     async def test(world: World) -> None:
         async with V2Client(world, "n1") as client:
             await client.ask("PUT", "/tok", value="no directory")
-        directory = Directory(world, "http://n1:2379/v2/keys/tok")
+        directory = V2Discovery(world, "http://n1:2379/v2/keys/tok")
         with pytest.raises(DiscoveryFailed, match="104: Not a directory"):
             await directory.enter("1", "a=http://a:2380")
 
@@ -83,7 +83,7 @@ def test_the_way_to_the_service_may_lead_through_an_http_proxy() -> None:
             await client.ask("PUT", "/tok/_config/size", value="3")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, world, await world.net.listen("0.0.0.0", 8080))
-            place = await Directory(world, "http://n1:2379/v2/keys/tok", "localhost:8080").look()
+            place = await V2Discovery(world, "http://n1:2379/v2/keys/tok", "localhost:8080").look()
             assert place.size == 3
             assert heads[0] == b"GET http://n1:2379/v2/keys/tok/_config/size HTTP/1.1"
             with pytest.raises(OSError, match="refuses a tunnel to n1:443: 403"):

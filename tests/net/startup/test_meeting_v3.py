@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from tercet.net.client.rpc import Compacted
-from tercet.net.startup.discovery_base import Place
-from tercet.net.startup.discovery_v3 import Registry
+from tercet.net.startup.discovery_base import DiscoveryState
+from tercet.net.startup.discovery_v3 import V3Discovery
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
@@ -23,7 +23,7 @@ def test_who_waits_looks_again_when_the_past_was_compacted_meanwhile() -> None:
     async def run(world: World) -> bool:
         client: Any = SimpleNamespace(watch=watch)
         with world.clock.timeout(600) as patience:
-            await Registry(world, client, "token").wait(Place(3, {}, 5))
+            await V3Discovery(world, client, "token").wait(DiscoveryState(3, {}, 5))
         return patience.cancelled_caught
 
     assert not run_in_world(run, seed=1)

@@ -20,7 +20,7 @@ from tercet.core.wal import Identity
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
 from tercet.net.startup.reconcile import match_log
-from tercet.net.storage.committer import Keeper, KeeperLimits
+from tercet.net.storage.committer import Committer, CommitterConfig
 from tercet.net.storage.log_retention import LOADING_SECONDS
 from tercet.net.storage.wal import Recovered, Storage
 from tercet.net.world import World
@@ -30,7 +30,7 @@ from tercet.sim.world.world import SimWorld
 ME = Identity(cluster_id=0xC1, member_id=0xA1)
 TERM = 1
 ENTRIES = 48
-LIMITS = KeeperLimits(
+LIMITS = CommitterConfig(
     snapshot_count=8, catchup_entries=3, scrub_records=4, scrub_seconds=0.0, resident_bytes=600
 )
 
@@ -100,13 +100,13 @@ class FakeNode:
 class Opened:
     """A data directory, opened as a member does it, with the entries that the backend lacks applied."""
 
-    def __init__(self, storage: Storage, keeper: Keeper, node: FakeNode, log: tuple[Entry, ...]) -> None:
+    def __init__(self, storage: Storage, keeper: Committer, node: FakeNode, log: tuple[Entry, ...]) -> None:
         self.storage, self.keeper, self.node, self.log = storage, keeper, node, log
 
     @classmethod
-    async def open(cls, world: World, limits: KeeperLimits = LIMITS) -> Opened:
+    async def open(cls, world: World, limits: CommitterConfig = LIMITS) -> Opened:
         storage, recovered = await Storage.open(world, "/data", ME, segment_bytes=4096)
-        keeper = Keeper(world, "/data", storage, limits)
+        keeper = Committer(world, "/data", storage, limits)
         _, entries, _ = await match_log(storage, recovered, keeper.meta)
         node = FakeNode(keeper.machine, storage)
         for found in entries:
@@ -201,7 +201,7 @@ def test_the_log_is_let_go_behind_what_the_backend_holds() -> None:
 
 
 def test_the_log_is_not_let_go_with_every_commit_however_small_the_count_is() -> None:
-    limits = KeeperLimits(snapshot_count=1, catchup_entries=10)
+    limits = CommitterConfig(snapshot_count=1, catchup_entries=10)
 
     async def body(world: World) -> int:
         member = await Opened.open(world, limits)
@@ -314,7 +314,7 @@ def test_nothing_is_written_that_the_own_log_does_not_hold() -> None:
 
 def test_values_beyond_the_bound_are_read_back_and_old_chunks_go() -> None:
     async def body(world: World) -> None:
-        member = await Opened.open(world, KeeperLimits(resident_bytes=2000))
+        member = await Opened.open(world, CommitterConfig(resident_bytes=2000))
         machine = member.node.machine
         for number in range(1, 400):
             request = rpc.PutRequest(key=b"key%d" % (number % 20), value=b"%d" % number * 100)
@@ -340,7 +340,7 @@ def test_values_beyond_the_bound_are_read_back_and_old_chunks_go() -> None:
         assert all(b"0" * 0 in store.data_of(record) for record in store.records())
         digest = machine.digest()
         member.node.storage.close()
-        again = Keeper(world, "/data", member.storage, LIMITS)
+        again = Committer(world, "/data", member.storage, LIMITS)
         assert again.machine.digest() == digest
 
     run_in_world(body)
@@ -482,7 +482,7 @@ async def test_entries_that_nobody_applied_are_missed_when_their_file_is_gone(tm
 
 def test_a_defragmentation_rests_while_a_slow_reader_needs_what_is_compacted() -> None:
     async def main(world: World) -> None:
-        opened = await Opened.open(world, KeeperLimits())
+        opened = await Opened.open(world, CommitterConfig())
         for index in range(1, 9):
             await opened.node.append_and_apply(index)
         store = opened.node.machine.store

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tercet.core import rpc_errors
-from tercet.core.machine import Alarm, Command, Machine, Outcome
+from tercet.core.machine import Alarm, ApplyResult, Command, Machine
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES, Quota, put_cost, txn_cost
@@ -25,12 +25,12 @@ class Member:
         self.database_size: Callable[[], tuple[int, int]] = lambda: (self.size, self.size)
         self.proposed: list[rpc.AlarmRequest] = []
 
-    def propose(self, kind: int, payload: bytes, done: Callable[[Outcome | RpcError], None]) -> None:
+    def propose(self, kind: int, payload: bytes, done: Callable[[ApplyResult | RpcError], None]) -> None:
         assert kind == Command.ALARM
         request = rpc.AlarmRequest.FromString(payload)
         self.proposed.append(request)
         self.machine.alarms = (Alarm(request.memberID, request.alarm),)
-        done(Outcome(7, 1, 1))
+        done(ApplyResult(7, 1, 1))
 
 
 def test_nothing_is_counted_far_from_the_limit_or_without_one() -> None:

@@ -16,9 +16,9 @@ from tercet.core.mvcc.incremental import finish
 from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.config import MemberConfig
-from tercet.net.member import Running, run_member
+from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
 
 PUT, DELETE, TXN = Command.PUT, Command.DELETE_RANGE, Command.TXN
@@ -113,7 +113,7 @@ def test_the_end_of_a_lease_deletes_each_of_its_keys() -> None:
 
 
 @asynccontextmanager
-async def member(folder: Path) -> AsyncIterator[Running]:
+async def member(folder: Path) -> AsyncIterator[RunningMember]:
     """A real member on free ports, with one address for metrics."""
     config = MemberConfig(
         data_dir=str(folder / "data"),
@@ -127,10 +127,10 @@ async def member(folder: Path) -> AsyncIterator[Running]:
         nursery.cancel_scope.cancel()
 
 
-def client_of(running: Running) -> Client:
+def client_of(running: RunningMember) -> RpcClient:
     """A client of the member."""
     world = real_world("client", write_log=lambda _: None)
-    return Client(world, [f"http://{running.client_addresses[0]}"], request_timeout=90)
+    return RpcClient(world, [f"http://{running.client_addresses[0]}"], request_timeout=90)
 
 
 async def fetch(address: str, path: str) -> tuple[str, list[str]]:

@@ -11,7 +11,7 @@ from tercet.core.trace import Replay, Start, Step, Trace, read_trace
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
 from tercet.net.telemetry import flight_recorder as recording
-from tercet.net.telemetry.flight_recorder import Recorder, is_beat
+from tercet.net.telemetry.flight_recorder import FlightRecorder, is_beat
 
 from ...core.traced_cluster import small_history
 
@@ -32,8 +32,8 @@ def lives() -> dict[int, list[Row]]:
     return found
 
 
-def record(rows: list[Row]) -> Recorder:
-    made = Recorder(real_world("recorded"))
+def record(rows: list[Row]) -> FlightRecorder:
+    made = FlightRecorder(real_world("recorded"))
     step = made.world.probe.step
     assert step is not None
     for row in rows:

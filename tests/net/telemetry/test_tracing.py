@@ -13,9 +13,9 @@ from tercet.core.raft import NO_EFFECTS, Config, HardState, RaftState, Tick, res
 from tercet.core.trace import Header, Start, Step, read_trace, verify
 from tercet.core.wire.proto import rpc_pb2
 from tercet.net.config import MemberConfig
-from tercet.net.member import Running, run_member
+from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import RealDisk, RealFile, real_world
-from tercet.net.telemetry.trace_writer import Tracer
+from tercet.net.telemetry.trace_writer import TraceWriter
 from tercet.net.world import World
 
 
@@ -24,7 +24,7 @@ def world() -> World:
     return real_world("n1", seed=1, log_level="fatal", environment={})
 
 
-def feed(tracer: Tracer, state: RaftState, ticks: int) -> RaftState:
+def feed(tracer: TraceWriter, state: RaftState, ticks: int) -> RaftState:
     """A lone node's life: its beginning and some ticks."""
     record = tracer.world.probe.step
     assert record is not None
@@ -41,7 +41,7 @@ def lone_node() -> RaftState:
 
 def test_a_tick_brings_everything_to_the_file(world: World, tmp_path: Path) -> None:
     path = tmp_path / "member.trace"
-    tracer = Tracer(world, str(path), Header(members=((1, "n1"),)))
+    tracer = TraceWriter(world, str(path), Header(members=((1, "n1"),)))
     feed(tracer, lone_node(), 30)
     trace = read_trace(path.read_bytes())  # not closed: as after kill -9
     assert (len(trace.records), trace.truncated) == (31, False)
@@ -52,7 +52,7 @@ def test_a_tick_brings_everything_to_the_file(world: World, tmp_path: Path) -> N
 def test_an_older_trace_is_kept_aside(world: World, tmp_path: Path) -> None:
     path = tmp_path / "member.trace"
     for ticks in (1, 2, 3):
-        tracer = Tracer(world, str(path), Header())
+        tracer = TraceWriter(world, str(path), Header())
         feed(tracer, lone_node(), ticks)
         tracer.close()
     lengths = [len(read_trace(file.read_bytes()).records) for file in sorted(tmp_path.iterdir())]
@@ -60,7 +60,7 @@ def test_an_older_trace_is_kept_aside(world: World, tmp_path: Path) -> None:
 
 
 def test_the_traced_world_is_the_same_but_for_the_hook(world: World, tmp_path: Path) -> None:
-    tracer = Tracer(world, str(tmp_path / "t"), Header())
+    tracer = TraceWriter(world, str(tmp_path / "t"), Header())
     tracer.world.probe.count("calls", 2)
     assert tracer.world.probe.metrics is world.probe.metrics  # type: ignore[attr-defined]
     assert world.probe.step is None
@@ -86,7 +86,7 @@ class _RefusingDisk(RealDisk):
 
 def test_a_disk_that_refuses_ends_the_trace_only(world: World, tmp_path: Path) -> None:
     path = tmp_path / "t"
-    tracer = Tracer(replace(world, disk=_RefusingDisk()), str(path), Header())
+    tracer = TraceWriter(replace(world, disk=_RefusingDisk()), str(path), Header())
     feed(tracer, lone_node(), 5)
     tracer.close()
     assert read_trace(path.read_bytes()).records == ()
@@ -102,7 +102,7 @@ async def test_a_real_member_records_a_trace_that_replays(world: World, tmp_path
     for _ in range(2):
         with trio.fail_after(90):
             async with trio.open_nursery() as nursery:
-                running: Running = await nursery.start(run_member, world, config)
+                running: RunningMember = await nursery.start(run_member, world, config)
                 put = rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString()
                 await running.node.propose_and_wait(Command.PUT, put)
                 nursery.cancel_scope.cancel()

@@ -19,7 +19,7 @@ from tercet.net.tls.connection import client_common_name
 from tercet.net.tls.context import ClientCredentials, ServerCredentials
 from tercet.net.tls.listener import TlsListener
 from tercet.net.tls.settings import CIPHERS, ClientTls, TlsError, TlsSettings, openssl_ciphers
-from tercet.net.tls.verify import CertificateRefused, check_remote, check_revoked, matches_host
+from tercet.net.tls.verify import CertificateRejected, check_remote, check_revoked, matches_host
 from tercet.net.world import Connection, World
 
 from .files import Authority, Pair
@@ -419,7 +419,7 @@ class Names:
 ])  # fmt: skip
 async def test_names_in_certificates_are_resolved(name: str, remote: str, ok: bool) -> None:
     certificate = {"subjectAltName": (("DNS", name),)}
-    with contextlib.nullcontext() if ok else pytest.raises(CertificateRefused):
+    with contextlib.nullcontext() if ok else pytest.raises(CertificateRejected):
         await check_remote(certificate, remote, Names())
 
 

@@ -8,7 +8,7 @@ import tercet
 from tercet.core.errors import CannotApply
 from tercet.core.statemachine.definition import definition_of
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.sim.checkers.convergence import Agreement
+from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import ask
 from tercet.sim.world.world import SimWorld
@@ -53,7 +53,7 @@ def start(cluster: Cluster, name: str, *machines: type[tercet.StateMachine]) -> 
 
 async def agree(sim: SimWorld, cluster: Cluster) -> None:
     """Wait until all members hold the same, in memory and on their disks."""
-    agreement = Agreement(cluster)
+    agreement = ConvergenceChecker(cluster)
     while agreement.problem():
         await sim.sleep(0.1)
 

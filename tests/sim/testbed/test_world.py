@@ -11,7 +11,7 @@ import trio
 
 import tercet
 from tercet.sim.faults.catalog import Fault
-from tercet.sim.testbed.world import SimulatedWorld, TooLong
+from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
 
 async def echo(stream: trio.SocketStream) -> None:
@@ -184,7 +184,7 @@ def test_a_test_that_does_not_end_is_ended_and_told_what_it_waits_for() -> None:
         await world.host("one").run(wait)
 
     told = r"after 10 s of virtual time(?s:.*)one waits in wait at test_world.py:\d+"
-    with pytest.raises(TooLong, match=told):
+    with pytest.raises(SimTimeout, match=told):
         SimulatedWorld(1, limit=10).run(test)
 
 

@@ -10,14 +10,14 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.workloads.clients.gateway import by_gateway
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 
-from ..base import Guest
-from ..kv_model import OwnKeys
+from ..base import FeatureClient
+from ..kv_model import KvModel
 from .model import KINDS, READ, READWRITE, ROOT, WRITE, Grants, Need, covered
 
-__all__ = ["Office"]
+__all__ = ["AuthAdmin"]
 
 _KEYS: Final = "bcdef"
 _ON_LEASE: Final = "bd"  # at first
@@ -27,13 +27,13 @@ _LEASE_SECONDS: Final = 600
 _POLL_SECONDS: Final = 0.2
 
 
-class Office:
+class AuthAdmin:
     """The administrator's side: one user, some roles, and what they were granted."""
 
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw = guest, guest.draw
         name = guest.name()
-        self.keys = OwnKeys(guest, name)
+        self.keys = KvModel(guest, name)
         self.user = name.replace("/", "-")
         self.password = "first"
         self.void: list[tuple[tuple[str, str], ...]] = []  # tokens of passwords that the user had before
@@ -50,7 +50,7 @@ class Office:
         less = (self.revoke, self.revoke, self.revoke, self.take, self.delete_role, self.look)
         await self.draw.choice(more if allowed < len(keys) else (*more[2:], *less))()
 
-    def user_client(self, endpoint: int | None = None) -> Client:
+    def user_client(self, endpoint: int | None = None) -> RpcClient:
         """A client that is the user, of either kind; ``endpoint``: it asks one member only."""
         setting = self.guest.setting if self.draw.random() < 0.5 else by_gateway(self.guest.setting)
         return setting.client(endpoint, request_timeout=2.0, login=(self.user, self.password))

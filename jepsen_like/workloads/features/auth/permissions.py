@@ -15,11 +15,11 @@ from typing import Any, Final, TypeAlias
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client, Compare, Delete, Get, Put, WatchCancelled
+from tercet.net.client.rpc import Compare, Delete, Get, Put, RpcClient, WatchCancelled
 from tercet.net.client.rpc.values import Operation as Step
 
-from ..base import Doubt, Guest
-from .admin import Office
+from ..base import FeatureClient, Indeterminate
+from .admin import AuthAdmin
 from .model import READ, WRITE, Need
 from .revoke import lose_password, lose_renewal, lose_token, lose_watch, try_void
 
@@ -32,9 +32,9 @@ _TRIES: Final = (4, 9)
 _Try: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Callable[[Any], None]]
 
 
-async def play_permissions(guest: Guest) -> None:
+async def play_permissions(guest: FeatureClient) -> None:
     """One scene; while nobody is asked for a name there is little to see."""
-    office = Office(guest)
+    office = AuthAdmin(guest)
     await office.wait_for_checks()
     await office.open()
     serials = count(1)
@@ -49,7 +49,7 @@ async def play_permissions(guest: Guest) -> None:
     guest.later = partial(_finish, office, serials)
 
 
-async def _finish(office: Office, serials: Iterator[int]) -> None:
+async def _finish(office: AuthAdmin, serials: Iterator[int]) -> None:
     """All is as it was left; then the user loses one thing after the other."""
     await office.look()
     await office.keys.look()
@@ -67,7 +67,7 @@ async def _finish(office: Office, serials: Iterator[int]) -> None:
 class _Visitor:
     """The user's side: calls that may be refused."""
 
-    def __init__(self, office: Office, client: Client, serials: Iterator[int]) -> None:
+    def __init__(self, office: AuthAdmin, client: RpcClient, serials: Iterator[int]) -> None:
         self.office, self.client = office, client
         self.guest, self.draw, self.keys = office.guest, office.draw, office.keys
         self.serials = serials
@@ -87,7 +87,7 @@ class _Visitor:
             answer = await self.guest.answer(name, call, client=self.client)
             refused = isinstance(answer, RpcError)
             if isinstance(answer, RpcError) and answer != rpc_errors.PERMISSION_DENIED:
-                raise Doubt(str(answer))
+                raise Indeterminate(str(answer))
             if not refused:
                 learn(answer)
             done.append((f"{name} {needs}", needs, refused))
@@ -182,7 +182,7 @@ class _Visitor:
             except WatchCancelled as error:
                 if "permission denied" in str(error):
                     raise rpc_errors.PERMISSION_DENIED.with_traceback(None) from None
-                raise Doubt(str(error)) from None
+                raise Indeterminate(str(error)) from None
 
         return "watch", [(READ, key, end)], begin, _nothing
 

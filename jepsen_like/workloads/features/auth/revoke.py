@@ -14,17 +14,17 @@ from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.lease import KEEP_ALIVE_PATH
 from tercet.net.client.rpc.watch import PATH as WATCH_PATH
 from tercet.sim.faults.operator import LOGIN
 
-from ..base import Doubt
+from ..base import Indeterminate
 from .model import READ, WRITE
 
 if TYPE_CHECKING:
-    from .admin import Office
+    from .admin import AuthAdmin
 
 __all__ = ["lose_password", "lose_renewal", "lose_token", "lose_watch", "refusal_of", "try_void"]
 
@@ -55,13 +55,13 @@ class _TwoWatches:
         while answer is None or answer.watch_id != number:
             answer = rpc.WatchResponse.FromString(await self._call.receive() or b"")
             if self._call.ended and not answer.header.revision:
-                raise Doubt("the stream has ended")
+                raise Indeterminate("the stream has ended")
             self.told.setdefault(answer.watch_id, []).extend(event.kv.value for event in answer.events)
             if answer.canceled:
                 self.ended[answer.watch_id] = answer.cancel_reason
 
 
-async def lose_watch(office: Office, client: Client) -> None:
+async def lose_watch(office: AuthAdmin, client: RpcClient) -> None:
     """A watch tells what its user may read, and ends before what it may read no more. The one beside it, on
     the same stream, goes on, whichever of them has something to tell first."""
     guest, role = office.guest, f"{office.user}-watch"
@@ -91,25 +91,25 @@ async def lose_watch(office: Office, client: Client) -> None:
             await _put(office, other, b"last")
             await watches.hear(2)
         except TercetError as error:
-            raise Doubt(str(error)) from error
+            raise Indeterminate(str(error)) from error
         finally:
             call.cancel()
     await office.ask("RoleDelete", role=role)
     if scope.cancelled_caught or await office.status() != (True, revision + 6):
-        raise Doubt("nothing was told in time, or others have changed users")
+        raise Indeterminate("nothing was told in time, or others have changed users")
     may = office.may([(READ, key, b"")])
     guest.same("what the watch has told", watches.told[1], [b"seen", b"secret"] if may else [b"seen"])
     guest.same("whether it was ended", "permission denied" in watches.ended.get(1, ""), not may)
     guest.same("the last that the other has told", watches.told[2][-1:], [b"last"])
 
 
-async def _put(office: Office, key: bytes, value: bytes) -> None:
+async def _put(office: AuthAdmin, key: bytes, value: bytes) -> None:
     guest = office.guest
     done = await guest.ask("put", partial(guest.client.put, key, value), key=key.decode())
     office.keys.put(key, value, 0, done.header.revision)
 
 
-async def lose_token(office: Office, client: Client) -> None:
+async def lose_token(office: AuthAdmin, client: RpcClient) -> None:
     """The old password and the old token are worth nothing, and who says no name is nobody."""
     guest, key = office.guest, office.keys.key(_KEY)
     enabled, revision = await office.status()
@@ -127,9 +127,9 @@ async def lose_token(office: Office, client: Client) -> None:
             "no name": (await refusal_of(partial(nobody.put, key, b"no")), rpc_errors.USER_EMPTY),
         }
     if await office.status() != (True, revision + 1):
-        raise Doubt("others have changed users, or let everybody write for a while")
+        raise Indeterminate("others have changed users, or let everybody write for a while")
     if any(found == rpc_errors.NO_SPACE for found, _ in refused.values()):
-        raise Doubt("the database was full, whoever asked")
+        raise Indeterminate("the database was full, whoever asked")
     office.void.append(new.metadata)  # with the user
     if refused["the old token"][0] == rpc_errors.AUTH_OLD_REVISION:  # as signed ones are refused
         del refused["the old token"]
@@ -138,7 +138,7 @@ async def lose_token(office: Office, client: Client) -> None:
     await office.keys.look()
 
 
-async def lose_password(office: Office, client: Client) -> None:
+async def lose_password(office: AuthAdmin, client: RpcClient) -> None:
     """The password is changed while somebody logs in with it: what is had for it is good for nothing."""
     guest = office.guest
 
@@ -153,7 +153,7 @@ async def lose_password(office: Office, client: Client) -> None:
         office.void += [one.metadata for one in (client, late) if one.metadata]
 
 
-async def try_void(office: Office) -> None:
+async def try_void(office: AuthAdmin) -> None:
     """No member takes a token that has become void, however it heard of that."""
     guest, key = office.guest, office.keys.key(_KEY)
     for token in office.void[-_VOID_TRIED:]:
@@ -170,7 +170,7 @@ async def try_void(office: Office) -> None:
         guest.must(not known, f"member {member} knew whose token it was, which was void")
 
 
-async def lose_renewal(office: Office) -> None:
+async def lose_renewal(office: AuthAdmin) -> None:
     """Who renews a lease is heard no more once others' keys hang there, on the same stream as before."""
     guest, key = office.guest, office.keys.prefix[:-1] + b"-leased"  # none of the office's own
     enabled, revision = await office.status()
@@ -193,12 +193,12 @@ async def lose_renewal(office: Office) -> None:
             except RpcError as error:
                 refusal = error
             except TercetError as error:
-                raise Doubt(str(error)) from error
+                raise Indeterminate(str(error)) from error
             finally:
                 call.cancel()
     await guest.ask("revoke", partial(guest.client.lease_revoke, lease))
     if scope.cancelled_caught or await office.status() != (True, revision):
-        raise Doubt("no answer in time, or others have changed users")
+        raise Indeterminate("no answer in time, or others have changed users")
     wanted = None if office.may([(WRITE, key, b"")]) else rpc_errors.PERMISSION_DENIED
     guest.same("the refusal to renew", refusal, wanted)
 
@@ -210,5 +210,5 @@ async def refusal_of(call: Callable[[], Awaitable[object]]) -> RpcError | None:
     except RpcError as error:
         return error
     except TercetError as error:
-        raise Doubt(str(error)) from error
+        raise Indeterminate(str(error)) from error
     return None

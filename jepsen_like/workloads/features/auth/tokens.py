@@ -16,12 +16,12 @@ from typing import Any, Final, TypeVar
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, RpcRejected
 from tercet.core.rpc_errors import Status as Code
-from tercet.net.client.rpc import Client, Compacted, WatchCancelled
+from tercet.net.client.rpc import Compacted, RpcClient, WatchCancelled
 from tercet.net.client.rpc.retry import wants_token
 
-from ..base import Doubt, Guest, Wrong
+from ..base import Anomaly, FeatureClient, Indeterminate
 from ..kv_model import Told
-from .admin import Office
+from .admin import AuthAdmin
 from .revoke import refusal_of
 
 __all__ = ["LIFE_SECONDS", "play_tokens"]
@@ -39,9 +39,9 @@ _LEASE_SECONDS: Final = 600
 _HEARING_SECONDS: Final = 3.0
 
 
-async def play_tokens(guest: Guest) -> None:
+async def play_tokens(guest: FeatureClient) -> None:
     """One scene; while nobody is asked for a name nobody needs a token."""
-    offices = Office(guest), Office(guest)
+    offices = AuthAdmin(guest), AuthAdmin(guest)
     await offices[0].wait_for_checks()
     async with AsyncExitStack() as stack:
         users = []
@@ -61,7 +61,7 @@ async def play_tokens(guest: Guest) -> None:
     guest.later = partial(_finish, offices)
 
 
-async def _finish(offices: tuple[Office, ...]) -> None:
+async def _finish(offices: tuple[AuthAdmin, ...]) -> None:
     """Each has its own keys, and nothing that the other has written."""
     for office in offices:
         await office.keys.look()
@@ -71,7 +71,7 @@ async def _finish(offices: tuple[Office, ...]) -> None:
 class _User:
     """One user: its keys are those of its ``office``, which asks as root."""
 
-    def __init__(self, office: Office, client: Client) -> None:
+    def __init__(self, office: AuthAdmin, client: RpcClient) -> None:
         self.office, self.client = office, client
         self.guest, self.draw, self.keys = office.guest, office.guest.draw, office.keys
         self.serial = 0
@@ -120,12 +120,12 @@ class _User:
                         ]
                     return told
             except Compacted as error:
-                raise Doubt("others have compacted it") from error
+                raise Indeterminate("others have compacted it") from error
             except WatchCancelled as error:
                 if wants_token(str(error)):
                     raise rpc_errors.INVALID_AUTH_TOKEN from error
                 raise RpcRejected(Code.UNKNOWN, str(error)) from error
-        raise Doubt("the watch was not told everything in time")
+        raise Indeterminate("the watch was not told everything in time")
 
     async def intrude(self, other: _User) -> None:
         """Try to write what is another user's."""
@@ -152,7 +152,7 @@ class _User:
             late = await refusal_of(get)
             same = connection is await finder.connection()
         if fresh or not same or self.guest.leaping or await self.office.status() != before:
-            raise Doubt("the member was away, or others have changed users")
+            raise Indeterminate("the member was away, or others have changed users")
         self.guest.same("the refusal of a token that has run out", late, rpc_errors.INVALID_AUTH_TOKEN)
 
     # -- calls ------------------------------------------------------------------------------------
@@ -164,8 +164,8 @@ class _User:
         if not isinstance(answer, RpcError):
             return answer
         if self.guest.leaping or await self.office.status() != before:
-            raise Doubt(str(answer))
-        raise Wrong(f"{f} of a user who may was refused: {answer}")
+            raise Indeterminate(str(answer))
+        raise Anomaly(f"{f} of a user who may was refused: {answer}")
 
     async def _answer(self, f: str, call: Callable[[], Awaitable[T]]) -> T | RpcError:
         """A call as any program makes it: nobody but its client sees to the token."""

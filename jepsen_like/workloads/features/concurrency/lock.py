@@ -20,16 +20,16 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
-from tercet.net.client.client import Database
+from tercet.net.client.client import Client
 from tercet.net.client.conflict import Conflict
 from tercet.net.client.lease import open_lease
-from tercet.net.client.recipes.election import Office
-from tercet.net.client.recipes.mutex import Held
-from tercet.net.client.rpc import Client
+from tercet.net.client.recipes.election import LeaderHandle
+from tercet.net.client.recipes.mutex import LockHandle
+from tercet.net.client.rpc import RpcClient
 from tercet.net.client.transaction import Transaction
 from tercet.sim.faults.operator import LOGIN
 
-from ..base import Doubt, Guest, Wrong
+from ..base import Anomaly, FeatureClient, Indeterminate
 from .lock_cancel import play_giving_up
 from .lock_eviction import play_eviction
 
@@ -62,7 +62,7 @@ class _Room(msgspec.Struct):
     heard: dict[int, str] = {}  # token -> what it told last, if the cluster said so
 
 
-async def play_contests(guest: Guest) -> None:
+async def play_contests(guest: FeatureClient) -> None:
     """One turn at a lock or an office, or a look at who leads."""
     draw = guest.draw
     if guest.last or draw.random() < _EVICTIONS:
@@ -75,7 +75,7 @@ async def play_contests(guest: Guest) -> None:
     name = f"g/contests/{'election' if kind == 'observe' else kind}"
     room = guest.recorder.shared.setdefault(name, _Room(size=2 if kind == "semaphore" else 1))
     client = guest.setting.client(request_timeout=2.0, login=LOGIN)
-    async with Database(client) as db:
+    async with Client(client) as db:
         if kind == "observe":
             await _observe(guest, db, name, room)
             return
@@ -91,18 +91,18 @@ async def play_contests(guest: Guest) -> None:
                 await _be_inside(guest, db, name, held, room)
         if waiting.cancelled_caught:
             guest.must(not guest.last, f"nobody was let into {name} for {_LAST_SECONDS:g} s")
-            raise Doubt("others were in")
+            raise Indeterminate("others were in")
 
 
-def _slot(guest: Guest) -> int:
+def _slot(guest: FeatureClient) -> int:
     """A number that is the same for everybody at the same time."""
     first: int = guest.recorder.shared.setdefault("g/contests/first", guest.draw.randrange(len(_KINDS)))
     return first + int(guest.now / _SLOT_SECONDS)
 
 
 def _enter(
-    db: Database, client: Client, name: str, kind: str, value: str, by_service: bool
-) -> AbstractAsyncContextManager[Held]:
+    db: Client, client: RpcClient, name: str, kind: str, value: str, by_service: bool
+) -> AbstractAsyncContextManager[LockHandle]:
     if by_service and kind != "semaphore":
         return _lock_by_service(client, name) if kind == "lock" else _lead_by_service(client, name, value)
     if kind == "lock":
@@ -113,7 +113,7 @@ def _enter(
 
 
 @asynccontextmanager
-async def _lock_by_service(client: Client, name: str) -> AsyncIterator[Held]:
+async def _lock_by_service(client: RpcClient, name: str) -> AsyncIterator[LockHandle]:
     """As ``etcdctl lock`` does it in other languages: the member waits in line for us."""
     async with open_lease(client, _TTL) as lease:
         request = lockpb.LockRequest(name=name.encode(), lease=lease.id)
@@ -121,26 +121,26 @@ async def _lock_by_service(client: Client, name: str) -> AsyncIterator[Held]:
         key = (await client.call("/v3lockpb.Lock/Lock", request, read, _LAST_SECONDS)).key
         found = await client.get(key)
         if found.kvs:
-            yield Held(key, found.kvs[0].create_revision, lease)
+            yield LockHandle(key, found.kvs[0].create_revision, lease)
         unlock = lockpb.UnlockRequest(key=key)
         await client.call("/v3lockpb.Lock/Unlock", unlock, lockpb.UnlockResponse.FromString)
 
 
 @asynccontextmanager
-async def _lead_by_service(client: Client, name: str, value: str) -> AsyncIterator[Held]:
+async def _lead_by_service(client: RpcClient, name: str, value: str) -> AsyncIterator[LockHandle]:
     async with open_lease(client, _TTL) as lease:
         request = electionpb.CampaignRequest(name=name.encode(), lease=lease.id, value=value.encode())
         read = electionpb.CampaignResponse.FromString
         leader = (await client.call("/v3electionpb.Election/Campaign", request, read, _LAST_SECONDS)).leader
-        yield _OfficeByService(Held(leader.key, leader.rev, lease), client, leader)
+        yield _OfficeByService(LockHandle(leader.key, leader.rev, lease), client, leader)
         resign = electionpb.ResignRequest(leader=leader)
         await client.call("/v3electionpb.Election/Resign", resign, electionpb.ResignResponse.FromString)
 
 
-class _OfficeByService(Office):
+class _OfficeByService(LeaderHandle):
     """Proclaims as ``etcdctl elect`` does it in other languages, and looks whether that is told."""
 
-    def __init__(self, held: Held, client: Client, leader: electionpb.LeaderKey) -> None:
+    def __init__(self, held: LockHandle, client: RpcClient, leader: electionpb.LeaderKey) -> None:
         super().__init__(held, client)
         self._leader, self._own_client = leader, client
 
@@ -157,10 +157,10 @@ class _OfficeByService(Office):
         question = electionpb.LeaderRequest(name=leader.name)
         found = await call("/v3electionpb.Election/Leader", question, electionpb.LeaderResponse.FromString)
         if found.kv.key == leader.key and found.kv.value != data:
-            raise Wrong(f"a leader proclaims {data!r}, and {found.kv.value!r} is told")
+            raise Anomaly(f"a leader proclaims {data!r}, and {found.kv.value!r} is told")
 
 
-async def _be_inside(guest: Guest, db: Database, name: str, held: Held, room: _Room) -> None:
+async def _be_inside(guest: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
     """Hold it for a while, and write as its holder."""
     number, token = guest.setting.number, held.revision
     if not held.lease.remaining:  # we stood still, and are about to be thrown out
@@ -174,7 +174,7 @@ async def _be_inside(guest: Guest, db: Database, name: str, held: Held, room: _R
     room.inside[number] = token
     room.highest = max(room.highest, token)
     try:
-        if isinstance(held, Office):
+        if isinstance(held, LeaderHandle):
             told = room.proclaimed.setdefault(token, {str(number)})
             told.add(value := f"{number}, busy")
             await held.proclaim(value)
@@ -192,7 +192,7 @@ async def _be_inside(guest: Guest, db: Database, name: str, held: Held, room: _R
         guest.tell("leave", key=name, value=token)
 
 
-async def _write(guest: Guest, db: Database, name: str, held: Held, room: _Room) -> None:
+async def _write(guest: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
     """Writes by token come in the order of tokens."""
     done = (await db.put(f"{name}.last", str(held.revision), held=held), held.revision)
     place = bisect(room.writes, done)
@@ -204,14 +204,14 @@ async def _write(guest: Guest, db: Database, name: str, held: Held, room: _Room)
         )
 
 
-async def _count_together(guest: Guest, db: Database, name: str, room: _Room) -> None:
+async def _count_together(guest: FeatureClient, db: Client, name: str, room: _Room) -> None:
     """Several count at once."""
-    wrong: list[Wrong] = []
+    wrong: list[Anomaly] = []
 
     async def count() -> None:
         try:
             await _count(guest, db, name, None, room)
-        except Wrong as error:
+        except Anomaly as error:
             wrong.append(error)
         except TercetError:
             pass  # whatever became of it, nobody else has that number
@@ -223,7 +223,7 @@ async def _count_together(guest: Guest, db: Database, name: str, room: _Room) ->
         raise wrong[0]
 
 
-async def _count(guest: Guest, db: Database, name: str, held: Held | None, room: _Room) -> None:
+async def _count(guest: FeatureClient, db: Client, name: str, held: LockHandle | None, room: _Room) -> None:
     """Count in a transaction: no number is had twice."""
 
     async def one_more(txn: Transaction) -> int:
@@ -243,7 +243,7 @@ async def _count(guest: Guest, db: Database, name: str, held: Held | None, room:
     room.counts.add(count)
 
 
-async def _observe(guest: Guest, db: Database, name: str, room: _Room) -> None:
+async def _observe(guest: FeatureClient, db: Client, name: str, room: _Room) -> None:
     """Follow who leads for a while, by the library or by the service.
 
     The service tells everything of a leader before it tells of the next one.
@@ -261,14 +261,14 @@ async def _observe(guest: Guest, db: Database, name: str, room: _Room) -> None:
             guest.must(known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}")
 
 
-async def _told_by_library(db: Database, name: str) -> AsyncIterator[tuple[int, str]]:
+async def _told_by_library(db: Client, name: str) -> AsyncIterator[tuple[int, str]]:
     """Token and value of each leader."""
     async for leader in db.election(name).leaders():
         if leader is not None:
             yield leader.create_revision, leader.value
 
 
-async def _told_by_service(guest: Guest, name: str) -> AsyncIterator[tuple[int, str]]:
+async def _told_by_service(guest: FeatureClient, name: str) -> AsyncIterator[tuple[int, str]]:
     """As ``_told_by_library``."""
     call = (await guest.client.connection()).start("/v3electionpb.Election/Observe", guest.client.metadata)
     try:

@@ -13,15 +13,15 @@ import trio
 
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
-from tercet.net.client.client import Database
-from tercet.net.client.rpc import Client
+from tercet.net.client.client import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.sim.faults.operator import LOGIN
 
-from ..base import Guest
+from ..base import FeatureClient
 
 __all__ = ["play_giving_up"]
 
-_Turn: TypeAlias = Callable[[Client, Database, str], AbstractAsyncContextManager[object]]
+_Turn: TypeAlias = Callable[[RpcClient, Client, str], AbstractAsyncContextManager[object]]
 
 _TTL: Final = 30
 _HOLD_SECONDS: Final = 0.5
@@ -30,7 +30,7 @@ _SOON_SECONDS: Final = 3.0
 
 
 @asynccontextmanager
-async def _lock_by_service(client: Client, db: Database, name: str) -> AsyncIterator[None]:
+async def _lock_by_service(client: RpcClient, db: Client, name: str) -> AsyncIterator[None]:
     """With a lease that goes on whoever gives up."""
     lease = (await client.lease_grant(_TTL)).id
     request = lockpb.LockRequest(name=name.encode(), lease=lease)
@@ -40,7 +40,7 @@ async def _lock_by_service(client: Client, db: Database, name: str) -> AsyncIter
 
 
 @asynccontextmanager
-async def _lead_by_service(client: Client, db: Database, name: str) -> AsyncIterator[None]:
+async def _lead_by_service(client: RpcClient, db: Client, name: str) -> AsyncIterator[None]:
     """As ``_lock_by_service``."""
     lease = (await client.lease_grant(_TTL)).id
     request = electionpb.CampaignRequest(name=name.encode(), lease=lease)
@@ -51,7 +51,7 @@ async def _lead_by_service(client: Client, db: Database, name: str) -> AsyncIter
 
 
 @asynccontextmanager
-async def _offer_job(client: Client, db: Database, name: str) -> AsyncIterator[None]:
+async def _offer_job(client: RpcClient, db: Client, name: str) -> AsyncIterator[None]:
     """Whoever waits at a queue waits for a job."""
     yield
     await db.queue(name).put("job")
@@ -67,7 +67,7 @@ _LINES: Final[tuple[tuple[_Turn, _Turn], ...]] = (
 )
 
 
-async def play_giving_up(guest: Guest) -> None:
+async def play_giving_up(guest: FeatureClient) -> None:
     """One holds it, another gives up waiting, and a third one behind him gets it. Only when all is healed."""
     hold, wait = guest.draw.choice(_LINES)
     name, clock = guest.name(), guest.clock
@@ -76,7 +76,7 @@ async def play_giving_up(guest: Guest) -> None:
     async def enter(turn: _Turn, patience: float, stay: float = 0.0) -> bool:
         """Wait so long for a turn, and keep the connection a while longer; whether there was one."""
         client = guest.setting.client(request_timeout=2.0, login=LOGIN)
-        async with Database(client) as db:
+        async with Client(client) as db:
             with clock.timeout(patience) as scope:
                 async with turn(client, db, name):
                     if turn is hold and not held.is_set():

@@ -11,12 +11,12 @@ from functools import partial
 from typing import Final
 
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcError
-from tercet.net.client.client import Database
+from tercet.net.client.client import Client
 from tercet.net.client.lease import LeaseLost
-from tercet.net.client.recipes.mutex import Held
+from tercet.net.client.recipes.mutex import LockHandle
 from tercet.sim.faults.operator import LOGIN
 
-from ..base import Guest
+from ..base import FeatureClient
 
 __all__ = ["play_eviction"]
 
@@ -27,11 +27,11 @@ _STAYS: Final = (0.0, 0.0, 0.3)
 _CANCEL_SECONDS: Final = 6.0
 
 
-async def play_eviction(guest: Guest) -> None:
+async def play_eviction(guest: FeatureClient) -> None:
     """Acquire a lock, a semaphore or leadership, have it taken away, and check how the scope ends."""
     name = guest.name()
     stay = _CANCEL_SECONDS * guest.patience if guest.last else guest.draw.choice(_STAYS)
-    async with Database(guest.setting.client(request_timeout=2.0, login=LOGIN)) as db:
+    async with Client(guest.setting.client(request_timeout=2.0, login=LOGIN)) as db:
         try:
             async with _acquire(guest, db, name) as held:
                 await _evict(guest, held)
@@ -44,7 +44,7 @@ async def play_eviction(guest: Guest) -> None:
     guest.must(reported, f"the holder of {name} was evicted, but its scope ended without an error")
 
 
-def _acquire(guest: Guest, db: Database, name: str) -> AbstractAsyncContextManager[Held]:
+def _acquire(guest: FeatureClient, db: Client, name: str) -> AbstractAsyncContextManager[LockHandle]:
     match guest.draw.randrange(3):
         case 0:
             return db.lock(name, ttl=_TTL, wait=0)
@@ -54,8 +54,8 @@ def _acquire(guest: Guest, db: Database, name: str) -> AbstractAsyncContextManag
             return db.election(name).campaign("", ttl=_TTL, wait=0)
 
 
-async def _evict(guest: Guest, held: Held) -> None:
-    """Return once the holder's key is gone. Raises ``Doubt`` if the outcome is unknown."""
+async def _evict(guest: FeatureClient, held: LockHandle) -> None:
+    """Return once the holder's key is gone. Raises ``Indeterminate`` if the outcome is unknown."""
     operator, key = guest.client, held.key.decode()
     if guest.draw.random() < 0.5:
         await guest.ask("delete", partial(operator.delete, held.key), key=key)

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from tercet.net.client.client import Database
+from tercet.net.client.client import Client
 from tercet.sim.faults.operator import LOGIN
 
-from ..base import Doubt, Guest
+from ..base import FeatureClient, Indeterminate
 
 __all__ = ["play_queues"]
 
@@ -33,10 +33,10 @@ class _Shop(msgspec.Struct):
     rounds: dict[int, int] = {}  # revision -> how many have begun
 
 
-async def play_queues(guest: Guest) -> None:
+async def play_queues(guest: FeatureClient) -> None:
     """Put a job, do one, or wait for others at a barrier."""
     shop: _Shop = guest.recorder.shared.setdefault("g/queues", _Shop())
-    async with Database(guest.setting.client(request_timeout=2.0, login=LOGIN)) as db:
+    async with Client(guest.setting.client(request_timeout=2.0, login=LOGIN)) as db:
         if guest.last:
             await _finish(guest, db, shop)
             return
@@ -54,7 +54,7 @@ async def play_queues(guest: Guest) -> None:
                 await _register(guest, db)
 
 
-async def _put(guest: Guest, db: Database, shop: _Shop) -> None:
+async def _put(guest: FeatureClient, db: Client, shop: _Shop) -> None:
     job = guest.name()
     shop.asked.add(job)
     await db.queue("g/queues/jobs").put(job)
@@ -62,7 +62,7 @@ async def _put(guest: Guest, db: Database, shop: _Shop) -> None:
     guest.tell("put", key=job)
 
 
-async def _work(guest: Guest, db: Database, shop: _Shop) -> None:
+async def _work(guest: FeatureClient, db: Client, shop: _Shop) -> None:
     """Take a job; nobody may have done it."""
     async with db.queue("g/queues/jobs").take(ttl=_TTL) as job:
         value = job.value
@@ -75,7 +75,7 @@ async def _work(guest: Guest, db: Database, shop: _Shop) -> None:
     guest.tell("done", key=value)
 
 
-async def _meet(guest: Guest, db: Database, shop: _Shop) -> None:
+async def _meet(guest: FeatureClient, db: Client, shop: _Shop) -> None:
     """Nobody begins before enough have come."""
     with guest.clock.timeout(3) as scope:
         shop.waiting += 1
@@ -87,10 +87,10 @@ async def _meet(guest: Guest, db: Database, shop: _Shop) -> None:
         finally:
             shop.waiting -= 1
     if scope.cancelled_caught:
-        raise Doubt("nobody else came")
+        raise Indeterminate("nobody else came")
 
 
-async def _keep_order(guest: Guest, db: Database) -> None:
+async def _keep_order(guest: FeatureClient, db: Client) -> None:
     """In a queue of one's own jobs come in the order in which they were put."""
     queue = db.queue(guest.name())
     jobs = [str(number) for number in range(guest.draw.randint(2, 4))]
@@ -106,7 +106,7 @@ async def _keep_order(guest: Guest, db: Database) -> None:
         guest.same("what is left of them", await queue.size(), 0)
 
 
-async def _register(guest: Guest, db: Database) -> None:
+async def _register(guest: FeatureClient, db: Client) -> None:
     """An instance is in the registry while its scope runs; it leaves at once when the cluster can be told."""
     registry, me = db.registry("g/queues/registry"), guest.name()
     ended = False
@@ -120,7 +120,7 @@ async def _register(guest: Guest, db: Database) -> None:
         guest.must(me not in found, f"{me!r} is registered, though it has left")
 
 
-async def _finish(guest: Guest, db: Database, shop: _Shop) -> None:
+async def _finish(guest: FeatureClient, db: Client, shop: _Shop) -> None:
     """Do all that is left; whatever was put must have been taken by somebody."""
     queue = db.queue("g/queues/jobs")
     await _register(guest, db)

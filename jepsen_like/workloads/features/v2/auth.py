@@ -17,7 +17,7 @@ import msgspec
 from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 
-from ..base import Doubt, Guest
+from ..base import FeatureClient, Indeterminate
 
 __all__ = ["play_access"]
 
@@ -36,7 +36,7 @@ _KINDS: Final = ("read", "write")
 _Rights = tuple[set[str], set[str]]
 
 
-async def play_access(guest: Guest) -> None:
+async def play_access(guest: FeatureClient) -> None:
     """One scene."""
     scene = _Scene(guest)
     async with scene.members():
@@ -48,7 +48,7 @@ async def play_access(guest: Guest) -> None:
 
 
 class _Scene:
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw = guest, guest.draw
         self.name = guest.name().replace("/", "-")
         self.directory = f"/g/{self.name}"
@@ -94,7 +94,7 @@ class _Scene:
         call = partial(self.root.page, method, f"/v2/auth/{path}", body)
         status, found = await self._ask(method.lower(), call, path)
         if status >= 500:
-            raise Doubt(f"{path}: {status} {found}")
+            raise Indeterminate(f"{path}: {status} {found}")
         return status, found
 
     async def expect(self, wanted: int, method: str, path: str, **fields: Any) -> Any:
@@ -192,7 +192,7 @@ class _Scene:
                 )
         _, switch = await self.page("GET", "enable")
         if switch != {"enabled": True}:
-            raise Doubt("requests were not checked")
+            raise Indeterminate("requests were not checked")
         for what, found, wanted in tried:
             self.guest.same(f"whether somebody may {what}", found, wanted)
         await self.expect(_OK, "DELETE", "enable")

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
 
-from ..base import Guest
+from ..base import FeatureClient
 
 __all__ = ["CALL_SECONDS", "AnyMember"]
 
@@ -22,7 +22,7 @@ CALL_SECONDS: Final = 2.0
 class AnyMember:
     """What scenes of API 2 ask with."""
 
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         self.guest, self.draw = guest, guest.draw
         self.clients: list[V2Client] = []  # of each member
 

@@ -14,7 +14,7 @@ import msgspec
 from tercet.core.errors import OutcomeUnknown
 from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
 
-from ..base import Doubt, Guest
+from ..base import FeatureClient, Indeterminate
 from .auth import play_access
 from .client import CALL_SECONDS, AnyMember
 
@@ -35,7 +35,7 @@ class _Node(msgspec.Struct, frozen=True):
     modified: int
 
 
-async def play_tree(guest: Guest) -> None:
+async def play_tree(guest: FeatureClient) -> None:
     """One scene."""
     if not guest.last and guest.draw.random() < _USERS:
         await play_access(guest)
@@ -54,7 +54,7 @@ async def play_tree(guest: Guest) -> None:
 class _Tree(AnyMember):
     """The model, and the calls that change both."""
 
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         super().__init__(guest)
         self.root = "/" + guest.name()
         self.nodes: dict[str, _Node] = {}
@@ -250,7 +250,7 @@ class _Tree(AnyMember):
     async def look(self) -> None:
         """Everything, in order."""
         if self.root not in self.nodes:
-            raise Doubt("the scene has deleted its directory")
+            raise Indeterminate("the scene has deleted its directory")
         reply = await self.ask("GET", self.root, recursive="true", sorted="true", quorum="true")
         self.guest.same("everything", reply.body, {"action": "get", "node": self.shown(self.root, inside=99)})
 
@@ -271,7 +271,7 @@ class _Tree(AnyMember):
                 await self.remove(inner, {"recursive": "true"})
             told = await self.guest.ask("told", partial(self._hear, waiting), key=path)
         if told is None:
-            raise Doubt("the member got a snapshot, and sent away who waited")
+            raise Indeterminate("the member got a snapshot, and sent away who waited")
         if ends:
             self._ended(path, told.body)
         else:
@@ -306,7 +306,7 @@ class _Tree(AnyMember):
                 return
             told = await self.guest.ask("told", partial(self.within, waiting.next), key=self.root)
         if told is None:
-            raise Doubt("the member got a snapshot, and sent away who waited")
+            raise Indeterminate("the member got a snapshot, and sent away who waited")
         news = (one for one in self.told if _is_told(one) and _index(one) > told.index)
         self.guest.same("what who waits is told", told.body, next(news, None))  # a member may be behind
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from ..base import Doubt, Guest
+from ..base import FeatureClient, Indeterminate
 from .client import CALL_SECONDS, AnyMember
 
 __all__ = ["play_ttls"]
@@ -49,7 +49,7 @@ class _Life(msgspec.Struct):
         self.early, self.late = min(early, self.early_in_doubt), max(late, self.late_in_doubt)
 
 
-async def play_ttls(guest: Guest) -> None:
+async def play_ttls(guest: FeatureClient) -> None:
     """One scene; the last one is the end of what there is."""
     if guest.last and guest.judged:
         return
@@ -64,7 +64,7 @@ async def play_ttls(guest: Guest) -> None:
 
 
 class _Keys(AnyMember):
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: FeatureClient) -> None:
         super().__init__(guest)
         self.root = "/" + guest.name()
         self.lives: dict[str, _Life] = {}
@@ -90,7 +90,7 @@ class _Keys(AnyMember):
         late = self.guest.now + ttl + _BOUND_SECONDS if ttl else inf
         try:
             reply = await self.ask("PUT", path, **fields, **({"ttl": ttl} if ttl else {}))
-        except Doubt:  # it may be done, or may yet be
+        except Indeterminate:  # it may be done, or may yet be
             life.doubt(early, late + CALL_SECONDS)
             return
         if reply.body.get("errorCode") == _NOT_FOUND:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from ..blocking_client import Caller, ask_once
+from ..blocking_client import BlockingClient, ask_once
 from ..context import Context
 from ..output import write
 
@@ -17,7 +17,7 @@ ROLELESS = "etcdserver: root user does not have root role"
 def enable(context: Context) -> None:
     """``auth enable``; gives the root user its role when it has none."""
     context.need(not context.arguments, "auth enable command does not accept any arguments")
-    with Caller(context.settings()) as caller:
+    with BlockingClient(context.settings()) as caller:
         while True:
             try:
                 caller.ask("/etcdserverpb.Auth/AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
@@ -29,7 +29,7 @@ def enable(context: Context) -> None:
     write("Authentication Enabled\n")
 
 
-def _give_root_its_role(caller: Caller) -> None:
+def _give_root_its_role(caller: BlockingClient) -> None:
     try:
         caller.ask("/etcdserverpb.Auth/RoleAdd", rpc.AuthRoleAddRequest(name="root"), rpc.AuthRoleAddResponse)
     except RpcError as error:

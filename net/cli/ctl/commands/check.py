@@ -18,7 +18,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import quoted
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.telemetry.latencies import Latencies
 
@@ -86,11 +86,11 @@ class _Report:
         return len(self.took) / self.seconds if self.seconds else 0.0
 
 
-async def _clients(stack: AsyncExitStack, settings: Settings, count: int) -> list[Client]:
+async def _clients(stack: AsyncExitStack, settings: Settings, count: int) -> list[RpcClient]:
     return [await stack.enter_async_context(connect(settings)) for _ in range(count)]
 
 
-async def _prefix_is_free(client: Client, prefix: bytes) -> None:
+async def _prefix_is_free(client: RpcClient, prefix: bytes) -> None:
     request = rpc.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1)
     answer = await ask(client, KV + "Range", request, rpc.RangeResponse)
     if answer.kvs:
@@ -101,7 +101,7 @@ async def _prefix_is_free(client: Client, prefix: bytes) -> None:
         )
 
 
-async def _put(client: Client, key: bytes, value: bytes, report: _Report) -> None:
+async def _put(client: RpcClient, key: bytes, value: bytes, report: _Report) -> None:
     started = time.monotonic()
     try:
         await ask(client, KV + "Put", rpc.PutRequest(key=key, value=value), rpc.PutResponse)
@@ -118,7 +118,7 @@ async def _keep_showing(bar: ProgressBar, done: Callable[[], int]) -> None:
         await trio.sleep(SHOW_SECONDS)
 
 
-async def _clean_up(context: Context, settings: Settings, client: Client, prefix: bytes) -> None:
+async def _clean_up(context: Context, settings: Settings, client: RpcClient, prefix: bytes) -> None:
     """Delete what was written, and compact and defragment if asked to."""
     request = rpc.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
     answer = await ask(client, KV + "DeleteRange", request, rpc.DeleteRangeResponse, timeout=CLEAN_SECONDS)
@@ -190,7 +190,7 @@ async def _perf(context: Context, settings: Settings, rate: int, count: int) -> 
         started = time.monotonic()
         permits, waiting = trio.open_memory_channel[None](rate)
 
-        async def work(client: Client) -> None:
+        async def work(client: RpcClient) -> None:
             async for _ in waiting.clone():
                 key = prefix + secrets.token_bytes(KEY_BYTES // 2).hex().encode()
                 await _put(client, key, value, report)
@@ -220,7 +220,9 @@ async def _shown_until_cancelled(
 
 
 async def _in_workers(
-    work: Callable[[Client], Awaitable[None]], clients: list[Client], feed: Callable[[], Awaitable[None]]
+    work: Callable[[RpcClient], Awaitable[None]],
+    clients: list[RpcClient],
+    feed: Callable[[], Awaitable[None]],
 ) -> None:
     """Feed the workers, one for each client, until they have done everything."""
     async with trio.open_nursery() as nursery:
@@ -270,7 +272,7 @@ async def _datascale(context: Context, settings: Settings, keys: int, count: int
         bar = ProgressBar(keys)
         numbers = iter(range(keys))
 
-        async def work(client: Client) -> None:
+        async def work(client: RpcClient) -> None:
             for number in numbers:
                 key = prefix + (b"%d" % number).zfill(PAIR_BYTES // 2)
                 await _put(client, key, value, report)

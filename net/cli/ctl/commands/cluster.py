@@ -7,7 +7,7 @@ from typing import Any
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import parse_uint
 
-from ..blocking_client import Caller, ask_once, check_login
+from ..blocking_client import BlockingClient, ask_once, check_login
 from ..context import Context
 from ..errors import BAD_ARGS, Failure
 from ..settings import Settings
@@ -32,7 +32,7 @@ def alarm_disarm(context: Context) -> None:
 
 def _disarm(settings: Settings) -> rpc.AlarmResponse:
     disarmed = rpc.AlarmResponse()
-    with Caller(settings) as caller:
+    with BlockingClient(settings) as caller:
         found = caller.ask(ALARM, rpc.AlarmRequest(), rpc.AlarmResponse)
         for alarm in found.alarms:
             request = rpc.AlarmRequest(
@@ -57,7 +57,7 @@ def move_leader(context: Context) -> None:
 def _move(settings: Settings, target: int) -> tuple[int, Any]:
     check_login(settings)
     for endpoint in settings.endpoints:
-        with Caller(settings, (endpoint,)) as caller:
+        with BlockingClient(settings, (endpoint,)) as caller:
             status = caller.ask("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse)
             if status.header.member_id == status.leader:
                 request = rpc.MoveLeaderRequest(targetID=target)

@@ -11,7 +11,7 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import duration_text
 
-from ..blocking_client import Caller, check_login
+from ..blocking_client import BlockingClient, check_login
 from ..calls import error_text
 from ..context import Context
 from ..errors import ERROR, Failure
@@ -37,7 +37,7 @@ def _endpoints(context: Context, settings: Settings) -> Sequence[str]:
     if not context.yes("cluster"):
         return settings.endpoints
     try:
-        with Caller(settings._replace(login=None)) as caller:  # which members there are is no secret
+        with BlockingClient(settings._replace(login=None)) as caller:  # which members there are is no secret
             path = "/etcdserverpb.Cluster/MemberList"
             answer = caller.ask(path, rpc.MemberListRequest(), rpc.MemberListResponse)
     except TercetError as error:
@@ -69,7 +69,7 @@ def health(context: Context) -> None:
 def _health(settings: Settings, endpoint: str) -> Health:
     error, started = "", time.monotonic()
     try:
-        with Caller(settings, (endpoint,)) as caller:
+        with BlockingClient(settings, (endpoint,)) as caller:
             started = time.monotonic()
             caller.ask("/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"health"), rpc.RangeResponse)
     except TercetError as problem:
@@ -110,7 +110,7 @@ def _each(
     last = ""
     for endpoint in _endpoints(context, settings):
         try:
-            with Caller(settings, (endpoint,)) as caller:
+            with BlockingClient(settings, (endpoint,)) as caller:
                 answers.append((endpoint, caller.ask(path, request, answer)))
         except TercetError as error:
             last = error_text(error)
@@ -134,7 +134,7 @@ def _defrag(context: Context, settings: Settings) -> int:
     failures = 0
     for endpoint in _endpoints(context, settings):
         try:
-            with Caller(settings, (endpoint,)) as caller:
+            with BlockingClient(settings, (endpoint,)) as caller:
                 path = "/etcdserverpb.Maintenance/Defragment"
                 caller.ask(path, rpc.DefragmentRequest(), rpc.DefragmentResponse)
         except TercetError as error:

@@ -12,7 +12,7 @@ from tercet.net.cli.goflags.go_format import parse_int
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.range_stream import RANGE_STREAM, may_be_long
 
-from ..blocking_client import Caller, ask_once
+from ..blocking_client import BlockingClient, ask_once
 from ..context import Context
 from ..errors import BAD_ARGS, BAD_FEATURE, ERROR, Failure
 from ..output import write
@@ -109,7 +109,7 @@ def get(context: Context) -> None:
 
 def _read(settings: Settings, request: rpc.RangeRequest) -> rpc.RangeResponse:
     """The keys; as a stream where there may be very many, and the server has that."""
-    with Caller(settings) as caller:
+    with BlockingClient(settings) as caller:
         if may_be_long(request):
             try:
                 return caller.ask(RANGE_STREAM, request, rpc.RangeStreamResponse).range_response

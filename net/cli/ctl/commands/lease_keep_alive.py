@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.lease import KEEP_ALIVE_PATH
 
 from ..calls import DEADLINE, error_text
@@ -49,7 +49,7 @@ async def _keep_alive_once(settings: Settings, lease: int) -> rpc.LeaseKeepAlive
     return answer
 
 
-async def _renewed(client: Client, lease: int) -> rpc.LeaseKeepAliveResponse | None:
+async def _renewed(client: RpcClient, lease: int) -> rpc.LeaseKeepAliveResponse | None:
     """Renew once; None when there was no answer in time."""
     answer = None
     with world().clock.timeout(client.request_timeout):

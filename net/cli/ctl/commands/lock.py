@@ -11,15 +11,15 @@ import trio
 
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 
 from ..calls import ask
-from ..concurrency import RANGE, Contender, first_key, session
+from ..concurrency import RANGE, Mutex, first_key, session
 from ..connect import connect
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..exec import run_command
-from ..raw_watch import AnswerWatch
+from ..raw_watch import RawWatch
 from ..run import HELD_SIGNALS
 from ..settings import Settings
 
@@ -84,7 +84,7 @@ class _Interruption:
 
 async def _lock(context: Context, settings: Settings, interruption: _Interruption) -> None:
     async with connect(settings) as client, session(client, context.number("ttl")) as owner:
-        contender = Contender(owner, context.raw(0))
+        contender = Mutex(owner, context.raw(0))
 
         async def acquire() -> None:
             if not await contender.enter(b""):
@@ -112,7 +112,7 @@ async def _lock(context: Context, settings: Settings, interruption: _Interruptio
         await contender.leave()
 
 
-async def _show_key(context: Context, client: Client, key: bytes, lost: str) -> None:
+async def _show_key(context: Context, client: RpcClient, key: bytes, lost: str) -> None:
     answer = await ask(client, RANGE, rpc.RangeRequest(key=key), rpc.RangeResponse)
     if not answer.kvs:
         raise Failure(ERROR, lost)
@@ -136,7 +136,7 @@ def elect(context: Context) -> None:
 
 async def _campaign(context: Context, settings: Settings, interruption: _Interruption) -> None:
     async with connect(settings) as client, session(client, ELECTION_SECONDS) as owner:
-        contender = Contender(owner, context.raw(0))
+        contender = Mutex(owner, context.raw(0))
 
         async def win() -> None:
             if not await contender.enter(context.raw(1)):
@@ -161,7 +161,7 @@ async def _observe(context: Context, settings: Settings, interruption: _Interrup
         await interruption.until(look_on)
 
 
-async def _one_leader(context: Context, client: Client, prefix: bytes) -> None:
+async def _one_leader(context: Context, client: RpcClient, prefix: bytes) -> None:
     """Wait for a leader, print its proposals, and return when it has left."""
     answer = await first_key(client, prefix)
     while not answer.kvs:
@@ -176,7 +176,7 @@ async def _one_leader(context: Context, client: Client, prefix: bytes) -> None:
     context.show("get", answer)
     leader = answer.kvs[0]
     create = rpc.WatchCreateRequest(key=leader.key, start_revision=answer.header.revision + 1)
-    watched = AnswerWatch(client, create)
+    watched = RawWatch(client, create)
     try:
         while True:
             found = await watched.receive()
@@ -190,8 +190,8 @@ async def _one_leader(context: Context, client: Client, prefix: bytes) -> None:
         watched.close()
 
 
-async def _next(client: Client, create: rpc.WatchCreateRequest) -> None:
-    watched = AnswerWatch(client, create)
+async def _next(client: RpcClient, create: rpc.WatchCreateRequest) -> None:
+    watched = RawWatch(client, create)
     try:
         await watched.receive()
     finally:

@@ -8,7 +8,7 @@ import trio
 
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.client.rpc.prefix import prefix_end
 
 from ..calls import ask
@@ -16,7 +16,7 @@ from ..connect import connect, world
 from ..context import Context
 from ..errors import ERROR, Failure
 from ..output import write
-from ..raw_watch import AnswerWatch
+from ..raw_watch import RawWatch
 from ..settings import Settings
 
 __all__ = ["make_mirror"]
@@ -43,7 +43,7 @@ def make_mirror(context: Context) -> None:
 class _Mirror:
     """The copy under way."""
 
-    def __init__(self, context: Context, source: Client, destination: Client) -> None:
+    def __init__(self, context: Context, source: RpcClient, destination: RpcClient) -> None:
         self._source = source
         self._destination = destination
         self._prefix = context.text("prefix").encode("utf-8", "surrogateescape")
@@ -81,7 +81,7 @@ class _Mirror:
         """Copy every change after ``revision``, one transaction for each revision."""
         key, end = self._range()
         create = rpc.WatchCreateRequest(key=key, range_end=end, start_revision=revision + 1)
-        watched = AnswerWatch(self._source, create)
+        watched = RawWatch(self._source, create)
         while True:
             answer = await watched.receive()
             if answer.compact_revision:

@@ -7,7 +7,7 @@ from typing import Any, Final
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import parse_uint
 
-from ..blocking_client import Caller, ask_once
+from ..blocking_client import BlockingClient, ask_once
 from ..context import Context
 from ..errors import BAD_ARGS, BAD_FEATURE, Failure
 from ..peer_urls import check_peer_urls
@@ -47,7 +47,7 @@ def add(context: Context) -> None:
 
 
 def _add(settings: Settings, urls: list[str], learner: bool, simple: bool) -> Any:
-    with Caller(settings) as caller:
+    with BlockingClient(settings) as caller:
         request = rpc.MemberAddRequest(peerURLs=urls, isLearner=learner)
         answer = caller.ask("/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse)
         if not simple:

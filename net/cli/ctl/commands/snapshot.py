@@ -149,7 +149,7 @@ def restore(context: Context) -> None:
 
 
 async def _restore(path: str, options: RestoreOptions, places: dict[str, str]) -> None:
-    from tercet.net.startup.restore import RestoreRefused
+    from tercet.net.startup.restore import RestoreError
     from tercet.net.startup.restore import restore as make
 
     from ..connect import world
@@ -159,7 +159,7 @@ async def _restore(path: str, options: RestoreOptions, places: dict[str, str]) -
         _log("restoring snapshot", **places)
     try:
         await make(world(), path, options)
-    except (RestoreRefused, UnsupportedFormat, CannotApply) as refused:
+    except (RestoreError, UnsupportedFormat, CannotApply) as refused:
         raise Failure(ERROR, str(refused)) from None
     except DamagedDatabase:
         raise Failure(ERROR, "invalid database") from None

@@ -12,7 +12,7 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.goflags.go_format import quoted
 from tercet.net.cli.goflags.pflag import FlagError, Parsed, parse_flags
-from tercet.net.client.rpc.client import Client
+from tercet.net.client.rpc.client import RpcClient
 
 from ..argify import split_line
 from ..calls import error_text
@@ -21,9 +21,9 @@ from ..context import Context
 from ..errors import BAD_ARGS, ERROR, INTERRUPTED, INVALID_INPUT, Failure
 from ..exec import run_command
 from ..output import complain, write
-from ..raw_watch import AnswerWatch
+from ..raw_watch import RawWatch
 from ..settings import Settings
-from .watch_args import BadWatch, WatchWords, keys_of_environment, watch_words
+from .watch_args import BadWatch, WatchArgs, keys_of_environment, watch_words
 
 __all__ = ["watch"]
 
@@ -46,7 +46,7 @@ def watch(context: Context) -> None:
     context.run(_single, context, context.settings(), request, words.command)
 
 
-def _request(words: WatchWords, context: Context) -> rpc.WatchCreateRequest:
+def _request(words: WatchArgs, context: Context) -> rpc.WatchCreateRequest:
     return words.request(
         prefix=context.yes("prefix"),
         revision=context.number("rev"),
@@ -59,11 +59,11 @@ async def _single(
     context: Context, settings: Settings, request: rpc.WatchCreateRequest, command: tuple[str, ...]
 ) -> None:
     async with connect(settings) as client:
-        await _print_all(context, AnswerWatch(client, request), command)
+        await _print_all(context, RawWatch(client, request), command)
     raise Failure(INTERRUPTED, BY_SERVER)
 
 
-async def _print_all(context: Context, watched: AnswerWatch, command: tuple[str, ...]) -> None:
+async def _print_all(context: Context, watched: RawWatch, command: tuple[str, ...]) -> None:
     """Print answers until the server cancels the watch."""
     while True:
         try:
@@ -111,7 +111,7 @@ async def _execute(command: tuple[str, ...], event: Any, revision: int, context:
 
 
 async def _interactive(context: Context, settings: Settings) -> None:
-    watches: list[AnswerWatch] = []
+    watches: list[RawWatch] = []
     async with connect(settings) as client, trio.open_nursery() as nursery:
         while True:
             line = await trio.to_thread.run_sync(sys.stdin.buffer.readline, abandon_on_cancel=True)
@@ -135,7 +135,7 @@ async def _interactive(context: Context, settings: Settings) -> None:
 
 
 def _begin(
-    context: Context, client: Client, words: list[str], watches: list[AnswerWatch], nursery: trio.Nursery
+    context: Context, client: RpcClient, words: list[str], watches: list[RawWatch], nursery: trio.Nursery
 ) -> None:
     """Begin the watch of one line; wrong words end the program. Raises ``BadWatch`` for what is no range."""
     command = context.path[-1]
@@ -146,6 +146,6 @@ def _begin(
         raise Failure(BAD_ARGS, str(error)) from None
     inner = Context(context.program, context.path, Parsed(parsed.given, parsed.arguments), {}, words)
     request = _request(found, inner)
-    watched = AnswerWatch(client, request)
+    watched = RawWatch(client, request)
     watches.append(watched)
     nursery.start_soon(_print_all, context, watched, found.command)

@@ -12,7 +12,7 @@ from tercet.net.cli.goflags.go_format import quoted
 
 from .kv import key_range
 
-__all__ = ["BadWatch", "WatchWords", "keys_of_environment", "watch_words"]
+__all__ = ["BadWatch", "WatchArgs", "keys_of_environment", "watch_words"]
 
 WRONG_NUMBER: Final = "bad number of arguments"
 KEY_AND_END: Final = 2
@@ -23,7 +23,7 @@ class BadWatch(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class WatchWords:
+class WatchArgs:
     """Arguments that name keys, and the command to run for every event; () for none."""
 
     keys: tuple[bytes, ...]
@@ -50,7 +50,7 @@ def keys_of_environment(environment: Mapping[str, str]) -> tuple[str, str]:
     return key, end
 
 
-def watch_words(arguments: Sequence[str], dash: int, environment: Mapping[str, str]) -> WatchWords:
+def watch_words(arguments: Sequence[str], dash: int, environment: Mapping[str, str]) -> WatchArgs:
     """Take the arguments apart; ``dash`` is where ``--`` stood, -1 for nowhere. Raises ``BadWatch``."""
     command: tuple[str, ...] = ()
     words = list(arguments)
@@ -65,4 +65,4 @@ def watch_words(arguments: Sequence[str], dash: int, environment: Mapping[str, s
         words = [key, end] if end else [key]
     if not words and not command:
         raise BadWatch(WRONG_NUMBER)
-    return WatchWords(tuple(os.fsencode(word) for word in words), command)
+    return WatchArgs(tuple(os.fsencode(word) for word in words), command)

@@ -8,10 +8,10 @@ from rich.console import Console
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl.settings import Settings
-from tercet.net.cli.ctl.top import Look, Watcher, picture
+from tercet.net.cli.ctl.top import ClusterStatus, Watcher, picture
 
 
-def shown(look: Look) -> list[str]:
+def shown(look: ClusterStatus) -> list[str]:
     out = StringIO()
     Console(file=out, width=120, color_system=None).print(picture(look))  # whatever FORCE_COLOR says
     return [" ".join(line.split()) for line in out.getvalue().splitlines() if line.strip()]
@@ -30,7 +30,7 @@ def status(applied: int = 90, errors: tuple[str, ...] = ()) -> rpc.StatusRespons
 
 def test_it_says_who_leads_who_is_behind_and_who_is_silent() -> None:
     members = (member(1), member(2), member(3), member(4, isLearner=True))
-    look = Look(members, {1: status(5000), 2: status(4990), 4: status(9)}, writes=12.4)
+    look = ClusterStatus(members, {1: status(5000), 2: status(4990), 4: status(9)}, writes=12.4)
     assert shown(look) == [
         "1 of 3 members is missing: the next loss stops all writes. 12 writes/s",
         "member role log term database version client",
@@ -43,7 +43,7 @@ def test_it_says_who_leads_who_is_behind_and_who_is_silent() -> None:
 
 def test_an_alarm_is_told_before_all_else_and_beside_the_member_that_raised_it() -> None:
     full = status(5000, ("memberID:2 alarm:NOSPACE ",))  # every member tells every alarm
-    assert shown(Look((member(1), member(2)), {1: full, 2: full})) == [
+    assert shown(ClusterStatus((member(1), member(2)), {1: full, 2: full})) == [
         "Writes have stopped until the alarm NOSPACE is mended and disarmed.",
         "member role log term database version client",
         "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
@@ -52,7 +52,7 @@ def test_an_alarm_is_told_before_all_else_and_beside_the_member_that_raised_it()
 
 
 def test_it_says_when_nobody_answers() -> None:
-    assert shown(Look((), trouble="connection refused")) == ["Nobody answers: connection refused"]
+    assert shown(ClusterStatus((), trouble="connection refused")) == ["Nobody answers: connection refused"]
 
 
 def test_it_says_where_nobody_answers_and_why() -> None:

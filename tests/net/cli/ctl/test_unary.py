@@ -16,7 +16,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.cli.ctl.blocking_client import Caller, ask_once
+from tercet.net.cli.ctl.blocking_client import BlockingClient, ask_once
 from tercet.net.cli.ctl.calls import TooLarge
 from tercet.net.cli.ctl.errors import BAD_CONNECTION, Failure
 from tercet.net.cli.ctl.settings import Settings
@@ -113,7 +113,7 @@ def test_a_message_larger_than_every_window_goes_through() -> None:
 
 
 def test_a_request_that_grpc_would_not_send_is_not_sent() -> None:
-    with pytest.raises(TooLarge), Caller(settings("127.0.0.1:1")) as caller:
+    with pytest.raises(TooLarge), BlockingClient(settings("127.0.0.1:1")) as caller:
         caller.ask(PUT, rpc.PutRequest(value=b"x" * (3 << 20)), rpc.PutResponse)
 
 

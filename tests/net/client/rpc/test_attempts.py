@@ -7,17 +7,17 @@ import pytest
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import NOT_SUPPORTED_FOR_LEARNER, PERMISSION_DENIED
 from tercet.net.client.rpc.errors import ConnectionLost, NotProcessed, RequestTimedOut, rpc_error
-from tercet.net.client.rpc.retry import Attempts, Verdict
+from tercet.net.client.rpc.retry import RetryDecision, RetryState
 
 UNAVAILABLE, UNKNOWN = 14, 2
-ELSEWHERE = Verdict(leave=True)
-END = Verdict(give_up=True)
-END_AND_LEAVE = Verdict(leave=True, give_up=True)
-LOG_IN = Verdict(log_in=True)
+ELSEWHERE = RetryDecision(leave=True)
+END = RetryDecision(give_up=True)
+END_AND_LEAVE = RetryDecision(leave=True, give_up=True)
+LOG_IN = RetryDecision(log_in=True)
 
 
-def begun(repeatable: bool = False) -> Attempts:
-    attempts = Attempts("/a/B", b"", repeatable)
+def begun(repeatable: bool = False) -> RetryState:
+    attempts = RetryState("/a/B", b"", repeatable)
     attempts.begin()
     return attempts
 
@@ -35,7 +35,7 @@ def begun(repeatable: bool = False) -> Attempts:
     ],
 )
 def test_reads_are_tried_elsewhere_and_writes_only_when_nobody_looked_at_them(
-    error: TercetError, read: Verdict, write: Verdict
+    error: TercetError, read: RetryDecision, write: RetryDecision
 ) -> None:
     assert begun(repeatable=True).judge(error, has_token=False) == read
     assert begun(repeatable=False).judge(error, has_token=False) == write
@@ -73,7 +73,7 @@ def test_changes_of_users_that_overtake_a_call_are_borne_with_for_a_while() -> N
 
 
 def test_what_was_sent_once_is_of_unknown_outcome_until_it_is_known_that_nobody_looked_at_it() -> None:
-    attempts = Attempts("/a/B", b"", False)
+    attempts = RetryState("/a/B", b"", False)
     assert attempts.last is None
     attempts.begin()
     assert isinstance(attempts.last, RequestTimedOut)

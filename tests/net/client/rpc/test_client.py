@@ -13,20 +13,20 @@ from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown
 from tercet.core.wire.proto import lock_pb2
 from tercet.net.client.rpc import (
-    Client,
     Compacted,
     Compare,
     Delete,
     Get,
     KeepAlive,
     Put,
+    RpcClient,
     Txn,
     Unreachable,
     WatchBatch,
     open_client,
     prefix_end,
 )
-from tercet.net.client.rpc.connection import Patience
+from tercet.net.client.rpc.connection import KeepaliveParams
 from tercet.net.client.rpc.errors import rpc_error
 from tercet.net.client.rpc.framing import STREAM_WINDOW
 from tercet.net.world import World
@@ -34,7 +34,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.contract_runner import run_in_world
 from tercet.sim.world.world import SimWorld
 
-Test = Callable[[SimWorld, Cluster, Client], Awaitable[None]]
+Test = Callable[[SimWorld, Cluster, RpcClient], Awaitable[None]]
 
 
 def with_client(test: Test, size: int = 1, seed: int = 3, options: Mapping[str, Any] | None = None) -> None:
@@ -51,7 +51,7 @@ def with_client(test: Test, size: int = 1, seed: int = 3, options: Mapping[str, 
 
 
 def test_put_get_and_delete_answer_with_etcds_records() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         first = await client.put(b"a", b"1")
         second = await client.put(b"a", b"2", prev_kv=True)
         assert (first.prev, second.header.revision) == (None, first.header.revision + 1)
@@ -72,10 +72,10 @@ def test_put_get_and_delete_answer_with_etcds_records() -> None:
 
 
 def test_a_call_begins_with_another_endpoint_when_time_ran_out_at_one_that_is_silent() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         await client.put(b"a", b"1")
         sim.crash("n1")
-        hasty = Patience().dial / 2
+        hasty = KeepaliveParams().dial / 2
         async with open_client(sim.world_for("hasty"), cluster.endpoints, request_timeout=hasty) as other:
             with pytest.raises(Unreachable):
                 await other.get(b"a")
@@ -85,7 +85,7 @@ def test_a_call_begins_with_another_endpoint_when_time_ran_out_at_one_that_is_si
 
 
 def test_a_transaction_takes_one_branch_and_answers_each_operation() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         inner = Txn(compares=(Compare.version(b"none", "=", 0),), success=(Put(b"c", b"3"),))
         await client.put(b"b", b"y")
         result = await client.txn(
@@ -103,7 +103,7 @@ def test_a_transaction_takes_one_branch_and_answers_each_operation() -> None:
 
 
 def test_a_refusal_is_definite_and_carries_etcds_code_and_text() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         with pytest.raises(Rejected) as refused:
             await client.put(b"", b"x")
         assert refused.value == rpc_errors.EMPTY_KEY
@@ -119,7 +119,7 @@ def test_a_refusal_is_definite_and_carries_etcds_code_and_text() -> None:
 
 
 def test_messages_larger_than_every_window_pass_in_both_directions() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with trio.open_nursery() as nursery:
             for number in range(6):
                 nursery.start_soon(client.put, b"large-%d" % number, bytes([number]) * 1_400_000)
@@ -130,7 +130,7 @@ def test_messages_larger_than_every_window_pass_in_both_directions() -> None:
 
 
 def test_many_tasks_share_one_connection() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with trio.open_nursery() as nursery:
             for number in range(200):
                 nursery.start_soon(client.put, b"%03d" % number, b"v")
@@ -151,7 +151,7 @@ def test_without_any_reachable_endpoint_a_write_is_definitely_not_done() -> None
 
 
 def test_a_write_whose_member_dies_has_an_unknown_outcome_and_a_read_is_tried_elsewhere() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         answered = (await client.put(b"a", b"0")).header.member_id
         (member,) = (found.name for found in await client.members() if found.id == answered)
         outcomes: list[str] = []
@@ -178,7 +178,7 @@ def test_a_write_whose_member_dies_has_an_unknown_outcome_and_a_read_is_tried_el
 
 
 def test_a_watch_tells_every_event_once_and_in_order_over_crashes_of_its_members() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         seen: list[int] = []
         written: list[int] = []
 
@@ -212,7 +212,7 @@ def test_a_watch_tells_every_event_once_and_in_order_over_crashes_of_its_members
 def test_who_gives_up_waiting_while_a_watch_begins_anew_misses_nothing() -> None:
     """What says that it has begun is no word of how far it is."""
 
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with cluster.client("watcher") as other, other.watch(b"a") as watcher:
             for milliseconds in range(3, 20):
                 sim.network.reset_between(sim.host("watcher"), sim.host("n1"))
@@ -227,7 +227,7 @@ def test_who_gives_up_waiting_while_a_watch_begins_anew_misses_nothing() -> None
 
 
 def test_a_watch_from_the_past_begins_there_and_one_from_compacted_revisions_says_so() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         for number in range(5):
             await client.put(b"a", b"%d" % number)
         async with client.watch(b"a", start_revision=3) as watcher:
@@ -248,7 +248,7 @@ def test_a_watch_from_the_past_begins_there_and_one_from_compacted_revisions_say
 
 
 def test_who_reads_a_watch_slowly_is_sent_little_more_than_a_window_and_misses_nothing() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with client.watch(b"a") as watcher:
             for number in range(20):
                 await client.put(b"a", b"%d" % number + bytes(300_000))
@@ -264,7 +264,7 @@ def test_who_reads_a_watch_slowly_is_sent_little_more_than_a_window_and_misses_n
 
 
 def test_there_may_be_more_watches_than_a_connection_takes() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         told: list[int] = []
 
         async def watch(task_status: trio.TaskStatus[None]) -> None:
@@ -283,7 +283,7 @@ def test_there_may_be_more_watches_than_a_connection_takes() -> None:
 
 
 def test_progress_is_told_on_request_without_events() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with client.watch(b"a") as watcher:
             await client.put(b"other", b"x")
             await watcher.request_progress()
@@ -294,7 +294,7 @@ def test_progress_is_told_on_request_without_events() -> None:
 
 
 def test_a_lease_ends_with_its_keys_unless_it_is_kept_alive() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         kept = await client.lease_grant(3)
         left = await client.lease_grant(3, lease_id=77)
         assert left.id == 77
@@ -337,7 +337,7 @@ def test_a_call_overtaken_by_changes_of_users_is_made_again(
 ) -> None:
     server = _Overtaken(times)
 
-    async def connection(_: Client) -> _Overtaken:
+    async def connection(_: RpcClient) -> _Overtaken:
         return server
 
     async def body(world: World) -> bool:
@@ -349,7 +349,7 @@ def test_a_call_overtaken_by_changes_of_users_is_made_again(
                 return False
         return True
 
-    monkeypatch.setattr(Client, "connection", connection)
+    monkeypatch.setattr(RpcClient, "connection", connection)
     assert run_in_world(body, seed=4) is succeeds
     assert server.asked == asked
 
@@ -375,7 +375,7 @@ def test_a_call_goes_on_without_its_token_when_authentication_was_turned_off(
 ) -> None:
     server = _Reopened()
 
-    async def connection(_: Client) -> _Reopened:
+    async def connection(_: RpcClient) -> _Reopened:
         return server
 
     async def body(world: World) -> None:
@@ -383,13 +383,13 @@ def test_a_call_goes_on_without_its_token_when_authentication_was_turned_off(
             client.metadata = (("token", "old.1"),)
             await client.put(b"a", b"1")
 
-    monkeypatch.setattr(Client, "connection", connection)
+    monkeypatch.setattr(RpcClient, "connection", connection)
     run_in_world(body, seed=4)
     assert server.asked == ["Put", "Authenticate", "Put"]
 
 
 def test_status_names_the_leader_and_the_answering_member() -> None:
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         await client.put(b"a", b"b")
         status = await client.status()
         assert status.leader == status.header.member_id
@@ -450,7 +450,7 @@ def test_an_endpoint_that_takes_calls_and_says_nothing_costs_the_patience_not_th
         async with trio.open_nursery() as nursery:
             await nursery.start(swallow)
             endpoints = ("http://mute:7", *cluster.endpoints)
-            patience = Patience(silence=2.0, answer=6.0)
+            patience = KeepaliveParams(silence=2.0, answer=6.0)
             async with open_client(world, endpoints, request_timeout=60.0, patience=patience) as client:
                 begun = world.clock.monotonic()
                 assert (await client.get(b"a")).kvs == ()
@@ -463,7 +463,7 @@ def test_an_endpoint_that_takes_calls_and_says_nothing_costs_the_patience_not_th
 def test_a_call_that_takes_its_time_after_a_long_idleness_is_not_given_up() -> None:
     """Nothing was heard while nothing was asked: that is no sign that the server is gone."""
 
-    async def test(sim: SimWorld, cluster: Cluster, client: Client) -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         clock = client.world.clock
         lease = await client.lease_grant(600)
         await client.put(b"l/0", b"", lease=lease.id)

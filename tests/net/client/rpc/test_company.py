@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.rpc.batcher import Company
+from tercet.net.client.rpc.batcher import CallBatcher
 from tercet.net.client.rpc.channel import Call
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
 from tercet.net.client.rpc.response import framed
@@ -58,7 +58,7 @@ def test_a_request_that_nobody_waits_for_any_more_is_cancelled() -> None:
     connection = Silence()
 
     async def main() -> None:
-        company = Company(connection, RealClock())
+        company = CallBatcher(connection, RealClock())
 
         async def call() -> None:
             with pytest.raises(RequestTimedOut):
@@ -77,7 +77,7 @@ def test_each_caller_gets_the_error_and_the_connection_goes_on(answer: bytes) ->
     refused: list[str] = []
 
     async def main() -> None:
-        company = Company(Nonsense(answer), RealClock())
+        company = CallBatcher(Nonsense(answer), RealClock())
 
         async def call() -> None:
             with pytest.raises(RpcError) as raised:

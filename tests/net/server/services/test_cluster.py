@@ -10,7 +10,7 @@ import trio
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.rpc import Client
+from tercet.net.client.rpc import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -36,7 +36,7 @@ def follower(cluster: Cluster) -> str:
     return next(name for name in cluster.names if name != cluster.leader())
 
 
-async def gone_within(sim: SimWorld, client: Client, key: bytes, seconds: float) -> float:
+async def gone_within(sim: SimWorld, client: RpcClient, key: bytes, seconds: float) -> float:
     """How long the key takes to disappear, in seconds."""
     start = sim.now
     while (await client.get(key)).kvs:
@@ -103,7 +103,7 @@ def test_a_watch_on_a_follower_sees_everything_through_a_crash_of_the_leader() -
     in_cluster(test, 5)
 
 
-async def add_as_owner(sim: SimWorld, client: Client, token: bytes) -> None:
+async def add_as_owner(sim: SimWorld, client: RpcClient, token: bytes) -> None:
     """Lock, read a list, add ``token`` in a second step that holds only while the owner's key lives, unlock.
 
     Raises ``TercetError`` when any of it fails; the token may have been added.
