@@ -11,7 +11,7 @@ import tercet
 async def compute(part: int, parts: int, tell: Callable[[str], object] = print) -> None:
     """Square a number, wait until all are squared, and add them up."""
     async with tercet.connect() as db:
-        await db.put(f"squares/{part}", str(part * part), repeatable=True)
+        await db.put(f"squares/{part}", str(part * part), idempotent=True)
         async for squares in db.views(prefix="squares/"):
             if len(squares) == parts:
                 tell(f"part {part}: the sum is {sum(map(int, squares.values()))}")

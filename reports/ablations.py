@@ -12,16 +12,16 @@ __all__ = ["WITHOUT", "without"]
 
 #: Rule -> the module of ``jepsen_like.mutations`` that can take it away, and the bug's name there.
 WITHOUT: Final[dict[str, tuple[str, str]]] = {
-    "one vote in a term": ("raft_votes", "B1"),
-    "votes on disk before they are given": ("raft_votes", "B2"),
-    "the newer log wins": ("raft_votes", "B3"),
-    "old terms are not counted": ("raft_logs", "B4"),
+    "one vote in a term": ("raft_votes", "double-vote"),
+    "votes on disk before they are given": ("raft_votes", "vote-before-fsync"),
+    "the newer log wins": ("raft_votes", "vote-ignores-last-term"),
+    "old terms are not counted": ("raft_logs", "commit-old-term"),
     "entries on disk before they are confirmed": ("raft_logs", "ack-before-fsync"),
-    "an old append cuts nothing": ("raft_logs", "B7"),
-    "no change before the new leader has committed": ("raft_members", "B9"),
-    "both majorities of a joint change": ("raft_members", "B10"),
-    "a leader asks a majority before it reads": ("raft_reads", "B19"),
-    "a lease is shorter than the voters' promise": ("raft_reads", "B18"),
+    "an old append cuts nothing": ("raft_logs", "truncate-without-conflict"),
+    "no change before the new leader has committed": ("raft_members", "overlapping-conf-change"),
+    "both majorities of a joint change": ("raft_members", "joint-single-majority"),
+    "a leader asks a majority before it reads": ("raft_reads", "read-without-quorum"),
+    "a lease is shorter than the voters' promise": ("raft_reads", "leader-lease-too-long"),
 }
 
 

@@ -80,7 +80,9 @@ def make_sim_group(harness: Harness) -> click.Group:
                   help="Write the faults of the one seed as JSON, for --schedule.")  # fmt: skip
     @click.option("--workload", type=click.Choice(harness.workloads), default=harness.workloads[0],
                   show_default=True, help="What the clients do.")  # fmt: skip
-    @click.option("--mutation", help="Plant a bug, e.g. B4; tercet campaign zoo --help lists them.")
+    @click.option(
+        "--mutation", help="Plant a bug, e.g. commit-old-term; tercet campaign zoo --help lists them."
+    )
     @click.option("--trace", type=OutputFile(), help="Record a trace of the one seed.")
     @click.option("--json", "as_json", is_flag=True, help="One object a line.")
     def run(

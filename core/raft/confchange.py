@@ -3,7 +3,7 @@
 The paper switches as soon as an entry is in the log; here, as in etcd, when the state machine has applied
 it, so that the state machine has its say and a configuration never has to be taken back. What makes that
 safe: one change at a time (``proposals``), and no campaign by a node that knows a change to be committed
-and has not applied it (``election.may_campaign``, bug B11).
+and has not applied it (``election.may_campaign``, bug campaign-with-unapplied-conf).
 
 A leader begins to replicate to a new member at once and forgets a removed one. A leader that is removed
 itself, or demoted, has by then committed that change, and steps down.
@@ -79,7 +79,7 @@ def joined(member: int, next_index: int, session: int) -> Progress:
     """A member that joins under this leader by the entry ``session``.
 
     It counts as heard, so that it has the time of one quorum check to answer. The session keeps answers of an
-    earlier life of the same id from being believed (bug B13).
+    earlier life of the same id from being believed (bug ack-from-old-session).
     """
     return Progress(member, 0, next_index, session=session, active=True)
 

@@ -121,7 +121,7 @@ def may_campaign(state: RaftState) -> str:
     """Why this node may not campaign: a rule, or "" when it may.
 
     A node that has not applied a committed change would count the votes of a configuration whose successor
-    may already decide without it (bug B11).
+    may already decide without it (bug campaign-with-unapplied-conf).
     """
     node_id = state.config.node_id
     if node_id not in state.configuration.voters and node_id not in state.configuration.outgoing:

@@ -31,7 +31,7 @@ def reconcile(log: Log, request: AppendRequest) -> tuple[Log, tuple[Entry, ...]]
     """Make ``log`` agree with the request's entries; the entry before them agrees already.
 
     Entries we have are skipped; only a real conflict truncates, since an old request that arrives late must
-    not cut off what came after it (5.3, and "delete" in figure 2; bug B7).
+    not cut off what came after it (5.3, and "delete" in figure 2; bug truncate-without-conflict).
 
     Returns:
         The new log, and those entries that were appended to it.

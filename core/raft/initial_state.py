@@ -2,8 +2,9 @@
 
 What the disk may have forgotten is the commit index, and with it that a configuration change was committed.
 That matters: a node that campaigns under an old configuration while a newer one has been committed could
-win beside the true leader (bug B11). But a leader proposes a change only when it has applied the one before,
-so whoever holds two changes knows that the first is committed, and a node that restarts counts it so.
+win beside the true leader (bug campaign-with-unapplied-conf). But a leader proposes a change only when it
+has applied the one before, so whoever holds two changes knows that the first is committed, and a node that
+restarts counts it so.
 
 Source: Ongaro and Ousterhout 2014, figure 2 ("persistent state") and section 7; thesis 4.1.
 """

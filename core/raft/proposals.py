@@ -7,7 +7,7 @@ it did not happen, so it may be proposed again.
 
 A configuration change is taken one at a time: the one before must have been applied by the leader, which
 must have committed an entry of its own term. The first keeps neighbouring configurations in touch, the
-second closes the hole found in single-server changes in 2015 (bug B9).
+second closes the hole found in single-server changes in 2015 (bug overlapping-conf-change).
 
 Source: Ongaro and Ousterhout 2014, sections 6 and 8; thesis 3.10 and 4.1, and its erratum on 4.1.
 """

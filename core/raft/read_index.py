@@ -4,10 +4,10 @@ The leader notes its commit index, asks a majority by heartbeat whether it still
 read be served once that index is applied. Three conditions make it safe:
 
 - The leader must have committed an entry of its own term: before that it may not know what earlier leaders
-  committed (bugs B15 and B17). Earlier reads wait.
+  committed (bugs read-before-term-commit and single-node-early-read). Earlier reads wait.
 - A heartbeat's answer confirms only rounds up to the number it carries, and rounds only grow: a late answer
-  to an old heartbeat cannot confirm a newer read (bug B16). Rounds belong to a term, and answers of other
-  terms are not even looked at.
+  to an old heartbeat cannot confirm a newer read (bug read-context-reused). Rounds belong to a term, and
+  answers of other terms are not even looked at.
 - A read takes part only in a round that starts after it was asked.
 
 While a round is under way new reads gather for the next one, so that one round confirms many reads. A

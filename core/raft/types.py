@@ -190,7 +190,7 @@ class VoteReply(_Message, frozen=True, array_like=True, tag="VoteReply", kw_only
 class AppendRequest(_Message, frozen=True, array_like=True, tag="AppendRequest", kw_only=True):
     """``session`` tells lives of one id apart: the entry by which the receiver joined under this leader, or 0
     when it was there before. The reply repeats it, so that an answer from before a member was removed and
-    added again is not believed (bug B13)."""
+    added again is not believed (bug ack-from-old-session)."""
 
     prev_log_index: Natural
     prev_log_term: Natural

@@ -23,7 +23,7 @@ from ..real.external_cluster import endpoints_named, require_observable, run_obs
 from ..real.processes import NeverStarted
 from ..real.runner import require_possible, run_against
 from ..real.shrink import TRIES, shrink_for_real
-from ..workloads.features.registry import GUESTS, guests_named
+from ..workloads.features.registry import FEATURES, features_named
 from ..workloads.kv import PROFILES
 from ..workloads.user import load_workload
 from .dedupe import causes_of
@@ -33,7 +33,7 @@ from .plan import Plan, RunResult, mutation_named, run_plan, written_out
 from .pool import NoWorkers
 from .progress import Bar, cause_lines, echo_json, reach_lines, show_failure, summary_lines, tell_valid
 from .runner import Summary, can_shrink, run_campaign, shrink_run
-from .scenarios import motifs_named
+from .scenarios import scenarios_named
 from .store import load_outcomes, load_plan, load_run, save_run, story, unused
 from .trust import NODES_MAX, require_trusted
 
@@ -53,7 +53,7 @@ def campaign() -> None:
     """Many seeded runs of a whole cluster in a simulated world, each one checked.
 
     Begin with: tercet campaign run --seeds 1..20 --seconds 8. Or plant a bug and have it found: tercet
-    campaign zoo --world explored --mutation B3.
+    campaign zoo --world explored --mutation vote-ignores-last-term.
     """
 
 
@@ -76,7 +76,7 @@ class _Order(msgspec.Struct, frozen=True):
     on: str
     twice: bool
     minutes: float | None
-    guests: str
+    features: str
     first: bool
     steer: bool
     lines: bool
@@ -95,17 +95,17 @@ class _Order(msgspec.Struct, frozen=True):
         try:
             mutation_named(self.mutation)
             _require_workload(self.workload or "")
-            guests_named(self.guests)
+            features_named(self.features)
             if self.lines:
                 LineTracer()
             if self.on and (self.against or self.endpoints):
-                raise ValueError("--on: only simulated runs are carried out elsewhere")
+                raise ValueError("--dask-scheduler: only simulated runs are carried out elsewhere")
             if self.endpoints:
                 require_observable(next(self.plans(range(1))))
             elif self.against:
                 require_possible(next(self.plans(range(1))))
-            if self.faults.startswith("motifs"):
-                motifs_named(self.faults)
+            if self.faults.startswith("scenarios"):
+                scenarios_named(self.faults)
             else:
                 kinds_named(self.faults)
             return parse_seeds(self.seeds) if self.seeds else _drawn_seeds()
@@ -122,7 +122,7 @@ class _Order(msgspec.Struct, frozen=True):
                 seconds=self.seconds,
                 faults=self.faults,
                 profile=self.workload or "",
-                guests=guests_named(self.guests),
+                features=features_named(self.features),
                 mutation=self.mutation,
                 against=self.against,
                 endpoints=endpoints_named(self.endpoints),
@@ -170,25 +170,30 @@ def _nodes(text: str) -> list[int]:
 @click.option("--seconds", type=click.FloatRange(min=0.1), default=8.0, show_default=True,
               help="How long faults happen: virtual time, or real with real processes.")  # fmt: skip
 @click.option("--faults", default="all", show_default=True, callback=tell_faults,
-              help="all, none, motifs, motifs:NAME, or kinds, families; '?' lists them.")  # fmt: skip
+              help="all, none, scenarios, scenarios:NAME, or kinds, families; '?' lists them.")  # fmt: skip
 @click.option("--workload", metavar="NAME|FILE.py",
               help=f"{', '.join(PROFILES)}, or your own file. Default: drawn from each seed.")  # fmt: skip
-@click.option("--guests", metavar="NAMES", default="",
-              help=f"Who else uses the cluster: {', '.join(GUESTS)}, all, none. Default: drawn.")  # fmt: skip
+@click.option("--features", metavar="NAMES", default="",
+              help=f"Who else uses the cluster: {', '.join(FEATURES)}, all, none. Default: drawn.")  # fmt: skip
 @click.option("--mutation", default="", help="Plant a bug of the zoo, e.g. ack-before-fsync.")
 @click.option("--against", metavar="COMMAND", default="",
               help="Real processes instead: etcd, or any command line that takes its flags.")  # fmt: skip
 @click.option("--endpoints", metavar="HOST:PORT,...", default="",
               help="Observe a cluster that somebody else runs; no key of theirs is touched.")  # fmt: skip
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Processes.")
-@click.option("--on", metavar="HOST:PORT", default="",
+@click.option("--dask-scheduler", "on", metavar="HOST:PORT", default="",
               help="A Dask scheduler whose workers do it instead; pip install 'tercet[dask]'.")  # fmt: skip
-@click.option("--twice", is_flag=True, help="Run each seed under two hash seeds and compare the digests.")
+@click.option(
+    "--check-determinism",
+    "twice",
+    is_flag=True,
+    help="Run each seed under two hash seeds and compare the digests.",
+)
 @click.option("--minutes", type=click.FloatRange(min=0.0), help="Stop after so much time.")
-@click.option("--first", is_flag=True, help="Stop at the first failure.")
-@click.option("--steer/--no-steer", default=True, show_default=True,
+@click.option("--fail-fast", "first", is_flag=True, help="Stop at the first failure.")
+@click.option("--guided/--no-guided", "steer", default=True, show_default=True,
               help="Pull half of the runs to where few have been; needs --faults all.")  # fmt: skip
-@click.option("--lines", is_flag=True,
+@click.option("--coverage", "lines", is_flag=True,
               help="Also say which lines of core and net never ran; takes three times as long.")  # fmt: skip
 @click.option("--ignore-progress", is_flag=True,
               help="Look past progress notices of watches: old etcds err there.")  # fmt: skip

@@ -63,7 +63,7 @@ class DaskPool:
         try:
             import distributed
         except ImportError as error:
-            raise NoWorkers("--on needs Dask: pip install 'tercet[dask]'") from error
+            raise NoWorkers("--dask-scheduler needs Dask: pip install 'tercet[dask]'") from error
         try:
             self._client = distributed.Client(address, timeout=_PATIENCE_SECONDS, set_as_default=False)
         except (OSError, ValueError) as error:

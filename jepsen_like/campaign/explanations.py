@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from importlib import resources
 
-from ..workloads.features.registry import GUESTS
+from ..workloads.features.registry import FEATURES
 
 __all__ = ["meaning_of"]
 
@@ -16,7 +16,7 @@ def meaning_of(verdict: str, checker: str, reason: str) -> tuple[str, str]:
         return "Nothing went wrong", "Every answer, every watch and every member was as promised."
     if verdict == "unknown":
         return "Nobody can tell whether this run was right", "The check stopped at its limits."
-    usual = "guests" if checker in GUESTS else "linearizable"
+    usual = "features" if checker in FEATURES else "linearizable"
     headline, promise, *others = _meanings().get(checker) or _meanings()[usual]
     words = next((line for line in others if line.partition(":")[0].lower() in reason), "")
     return headline, f"{promise} {words}".strip()

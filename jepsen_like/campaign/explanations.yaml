@@ -36,7 +36,7 @@ hashes:
 refusals:
   - A call was refused that should have been done, or the other way round
   - Members refuse calls for reasons that others can check, such as a quota, and must stick to them.
-guests:
+features:
   - One of those who use the cluster was told something wrong
   - Each of them knows what it has done, and so what every answer must be.
 crash:

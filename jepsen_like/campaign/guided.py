@@ -99,8 +99,8 @@ class GuidedSearch:
             if name not in self._chosen
         }
         if "sizes" in taken:
-            taken["sizes"] = sizes_for(plan.guests or (), taken["sizes"] or {}, plan.seed)
-        needed = faults_for(plan.guests or (), tuple(schedule), plan.seconds)
+            taken["sizes"] = sizes_for(plan.features or (), taken["sizes"] or {}, plan.seed)
+        needed = faults_for(plan.features or (), tuple(schedule), plan.seconds)
         return msgspec.structs.replace(plan, schedule=needed, **taken)
 
 

@@ -28,10 +28,10 @@ from ..checkers.verdict import Limits, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
 from ..mutations import resolve_mutation
-from ..workloads.features.registry import GUESTS, draw_guests, faults_for, sizes_for
+from ..workloads.features.registry import FEATURES, draw_features, faults_for, sizes_for
 from ..workloads.kv import PROFILES, Workload, is_limited
 from ..workloads.user import UserWorkload, own_faults
-from .scenarios import draw_in_turn, draw_motifs, draw_suited, motifs_named
+from .scenarios import draw_in_turn, draw_scenarios, draw_suited, scenarios_named
 
 __all__ = [
     "Plan",
@@ -50,7 +50,7 @@ _DRILLS = 0.25  # the share of runs that end with ``sim.faults.divergence.alarm_
 _OLD_API = 0.08  # so many runs speak API 2
 _CALM = 0.25  # so many have no faults but those in turn
 _WRONG_DATES = ("clock-skew", "clock-jump", "clock-strobe")
-_GENTLE = ("move-leader", "compact", "defragment", "chunks")
+_GENTLE = ("move-leader", "compact", "defragment", "tcp-split")
 #: What a new leader may give a lease anew: the time since the last checkpoint (an interval, a sweep, a
 #: commit), rounded up to seconds, and an election timeout.
 _HANDOVER_SECONDS = 3.5
@@ -59,10 +59,10 @@ _HANDOVER_SECONDS = 3.5
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """What a run is: everything it depends on besides the code.
 
-    ``schedule`` None: drawn from the seed, out of the kinds that ``faults`` names; "motifs" or
-    "motifs:NAME": sequences of faults that bugs are known to need; "all": now and then such a motif, else
-    anything. ``profile`` "", ``clients`` 0 and ``pause_ms`` 0: drawn from the seed, too; a ``profile``
-    that ends in .py is a file (``workloads.own``). ``guests`` None: drawn when the profile is, else none.
+    ``schedule`` None: drawn from the seed, out of the kinds that ``faults`` names; "scenarios" or
+    "scenarios:NAME": sequences of faults that bugs are known to need; "all": now and then such a scenario,
+    else anything. ``profile`` "", ``clients`` 0 and ``pause_ms`` 0: drawn from the seed, too; a ``profile``
+    that ends in .py is a file (``workloads.own``). ``features`` None: drawn when the profile is, else none.
     ``mutation`` names a planted bug, "" for none.
     """
 
@@ -71,7 +71,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float = 8.0
     clients: int = 0
     profile: str = ""
-    guests: tuple[str, ...] | None = None  # what else is used, see ``workloads.guests``
+    features: tuple[str, ...] | None = None  # what else is used, see ``workloads.features``
     pause_ms: int = 0  # the longest pause of a client between two calls
     faults: str = "all"
     schedule: Schedule | None = None
@@ -192,9 +192,9 @@ def workload_for(plan: Plan) -> Workload | UserWorkload:
     if plan.profile.endswith(".py"):
         return UserWorkload(plan.seed, plan.profile, plan.pause_ms)
     profile = msgspec.structs.replace(PROFILES[plan.profile], pause_ms=plan.pause_ms)
-    dated = profile.v2 or any(GUESTS[name].dated for name in plan.guests or ())
+    dated = profile.v2 or any(FEATURES[name].dated for name in plan.features or ())
     fast_clocks = _fast_clocks(plan.schedule or (), dated=dated)
-    return Workload(plan.seed, profile, fast_clocks=fast_clocks, guests=plan.guests or ())
+    return Workload(plan.seed, profile, fast_clocks=fast_clocks, features=plan.features or ())
 
 
 def written_out(plan: Plan) -> Plan:
@@ -209,39 +209,39 @@ def written_out(plan: Plan) -> Plan:
         profile = "v2"
     clients = draw.randrange(3, 8)
     pause_ms = draw.choice((500, 1000, 2000))
-    guests = plan.guests
-    if guests is None:
-        guests = () if plan.profile else draw_guests(stream(plan.seed, "campaign/guests"))
+    features = plan.features
+    if features is None:
+        features = () if plan.profile else draw_features(stream(plan.seed, "campaign/features"))
     schedule = plan.schedule
     if schedule is None:
         nodes = member_names(plan.nodes)
-        if plan.faults.startswith("motifs"):
-            schedule = draw_motifs(plan.seed, nodes, plan.seconds, motifs_named(plan.faults))
+        if plan.faults.startswith("scenarios"):
+            schedule = draw_scenarios(plan.seed, nodes, plan.seconds, scenarios_named(plan.faults))
         elif plan.faults == "all" and draw.random() < 0.4:
-            schedule = draw_motifs(plan.seed, nodes, plan.seconds)
+            schedule = draw_scenarios(plan.seed, nodes, plan.seconds)
         else:
             schedule = draw_schedule(plan.seed, nodes, plan.seconds, kinds_named(plan.faults))
         if plan.faults == "all":
-            motifs = PROFILES[plan.profile or profile].motifs if plan.profile[-3:] != ".py" else ()
-            suited = draw_suited(plan.seed, nodes, plan.seconds, motifs)
+            scenarios = PROFILES[plan.profile or profile].scenarios if plan.profile[-3:] != ".py" else ()
+            suited = draw_suited(plan.seed, nodes, plan.seconds, scenarios)
             if suited or stream(plan.seed, "campaign/calm").random() < _CALM:
                 schedule = suited  # long stories come to their end only if little else happens
             more = (
                 *draw_in_turn(plan.seed, nodes, plan.seconds),
                 *draw_client_faults(plan.seed, plan.clients or clients, plan.seconds),
             )
-            schedule = faults_for(guests, tuple(sorted((*schedule, *more))), plan.seconds)
+            schedule = faults_for(features, tuple(sorted((*schedule, *more))), plan.seconds)
         if plan.profile.endswith(".py") and plan.faults != "none":
             own = own_faults(plan.profile, plan.seed, member_names(plan.nodes))
             schedule = tuple(sorted((*schedule, *own)))
     return msgspec.structs.replace(
         plan,
         profile=plan.profile or profile,
-        guests=guests,
+        features=features,
         clients=plan.clients or clients,
         pause_ms=plan.pause_ms or pause_ms,
         schedule=schedule,
-        sizes=sizes_for(guests, draw_knobs(plan.seed), plan.seed) if plan.sizes is None else plan.sizes,
+        sizes=sizes_for(features, draw_knobs(plan.seed), plan.seed) if plan.sizes is None else plan.sizes,
     )
 
 

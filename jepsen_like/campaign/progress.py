@@ -107,7 +107,7 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
 def summary_lines(summary: Summary) -> list[str]:
     """A campaign in four or five lines."""
     fired = ", ".join(f"{kind} {count}" for kind, count in sorted(summary.faults_fired.items()))
-    guests = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.guests.items()))
+    features = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.features.items()))
     return [
         f"{summary.runs} runs: {summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
         + ("" if summary.real else f", {summary.mismatches} digests differ"),
@@ -118,7 +118,7 @@ def summary_lines(summary: Summary) -> list[str]:
             else f", {summary.virtual_seconds:.0f} virtual s in {summary.cpu_seconds:.0f} CPU s"
         ),
         f"faults fired: {fired or 'none'}",
-        f"guests, by runs: {guests or 'none'}",
+        f"features, by runs: {features or 'none'}",
         *([f"failing seeds: {', '.join(map(str, summary.failing))}"] if summary.failing else []),
     ]
 

@@ -52,7 +52,7 @@ class Summary(msgspec.Struct, kw_only=True):
     virtual_seconds: float = 0.0
     cpu_seconds: float = 0.0
     faults_fired: dict[str, int] = msgspec.field(default_factory=dict)
-    guests: dict[str, int] = msgspec.field(default_factory=dict)  # in how many runs each took part
+    features: dict[str, int] = msgspec.field(default_factory=dict)  # in how many runs each took part
     #: Of each landmark that somebody came by (``sim.checkers.coverage_marks``): in how many runs, and how
     #: often.
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
@@ -72,8 +72,8 @@ class Summary(msgspec.Struct, kw_only=True):
         self.cpu_seconds += outcome.cpu_seconds + outcome.check_seconds
         for kind, count in outcome.faults_fired.items():
             self.faults_fired[kind] = self.faults_fired.get(kind, 0) + count
-        for name in outcome.plan.guests or ():
-            self.guests[name] = self.guests.get(name, 0) + 1
+        for name in outcome.plan.features or ():
+            self.features[name] = self.features.get(name, 0) + 1
         for name, count in outcome.points.items():
             runs, times = self.reached.get(name, (0, 0))
             self.reached[name] = (runs + 1, times + count)

@@ -1,6 +1,6 @@
 """Sequences of faults that real bugs needed, drawn with their times and victims left to chance.
 
-Faults drawn one by one seldom meet in the right order. Each motif is a small story whose parts belong
+Faults drawn one by one seldom meet in the right order. Each scenario is a small story whose parts belong
 together; a schedule is two to five of them, overlapping as it happens, and noise now and then.
 """
 
@@ -15,12 +15,12 @@ from tercet.core.suggest import no_such
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule, draw_fault, kinds_named
 
-__all__ = ["MOTIFS", "draw_in_turn", "draw_motifs", "draw_suited", "motifs_named"]
+__all__ = ["SCENARIOS", "draw_in_turn", "draw_scenarios", "draw_suited", "scenarios_named"]
 
 #: So many runs have members in trouble whenever they do something rare: most of that happens in few runs.
 _TROUBLED: Final = 0.3
 
-Motif = Callable[[random.Random, Sequence[str], int], list[Fault]]
+Scenario = Callable[[random.Random, Sequence[str], int], list[Fault]]
 
 
 def _unsynced_majority(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
@@ -330,86 +330,90 @@ def _late_confirmations(draw: random.Random, nodes: Sequence[str], at: int) -> l
     return faults
 
 
-MOTIFS: Final[Mapping[str, Motif]] = MappingProxyType(
+SCENARIOS: Final[Mapping[str, Scenario]] = MappingProxyType(
     {
         "unsynced-majority": _unsynced_majority,
         "deposed": _deposed,
-        "lonely-tail": _lonely_tail,
+        "divergent-log": _lonely_tail,
         "split-vote": _split_vote,
-        "falling-in-turn": _falling_in_turn,
+        "rolling-crash": _falling_in_turn,
         "stale-reader": _stale_reader,
         "late-messages": _late_messages,
         "left-behind": _left_behind,
         "compacting": _compacting,
-        "falling-between": _falling_between,
-        "all-fall": _all_fall,
+        "crash-at-commit": _falling_between,
+        "power-loss-all": _all_fall,
         "trusted-page-cache": _trusted_page_cache,
-        "moved": _moved,
-        "moved-to-the-fallen": _moved_to_the_fallen,
+        "leader-transfers": _moved,
+        "transfer-to-dead": _moved_to_the_fallen,
         "old-terms": _old_terms,
-        "to-and-fro": _to_and_fro,
-        "two-minds": _two_minds,
-        "locking-up": _locking_up,
-        "slow-ears": _slow_ears,
+        "leader-flap": _to_and_fro,
+        "stale-leader": _two_minds,
+        "auth-enable-lag": _locking_up,
+        "slow-watchers": _slow_ears,
         "two-snapshots": _two_snapshots,
-        "late-leader": _late_leader,
-        "come-and-go": _come_and_go,
-        "overtaken": _overtaken,
-        "untold": _untold,
-        "late-confirmations": _late_confirmations,
+        "snapshot-then-lead": _late_leader,
+        "membership-churn": _come_and_go,
+        "unsynced-truncate": _overtaken,
+        "commit-lag": _untold,
+        "slow-read-index": _late_confirmations,
     }
 )
 
 
-def motifs_named(text: str) -> tuple[str, ...]:
-    """The motifs that ``motifs:NAME,NAME`` names, or all for ``motifs``.
+def scenarios_named(text: str) -> tuple[str, ...]:
+    """The scenarios that ``scenarios:NAME,NAME`` names, or all for ``scenarios``.
 
     Raises:
         ValueError: one is unknown; it lists what there is.
     """
     _, _, names = text.partition(":")
-    chosen = tuple(names.split(",")) if names else tuple(MOTIFS)
+    chosen = tuple(names.split(",")) if names else tuple(SCENARIOS)
     for name in chosen:
-        if name not in MOTIFS:
-            raise ValueError(no_such("motif", name, MOTIFS))
+        if name not in SCENARIOS:
+            raise ValueError(no_such("scenario", name, SCENARIOS))
     return chosen
 
 
-def draw_motifs(
-    seed: int, nodes: tuple[str, ...], seconds: float, names: tuple[str, ...] = tuple(MOTIFS)
+def draw_scenarios(
+    seed: int, nodes: tuple[str, ...], seconds: float, names: tuple[str, ...] = tuple(SCENARIOS)
 ) -> Schedule:
-    """Draw a schedule of some of the motifs over ``seconds`` of virtual time; a function of its arguments."""
-    draw = stream(seed, "motifs")
+    """Draw a schedule of some of the scenarios over ``seconds`` of virtual time; a function of its
+    arguments."""
+    draw = stream(seed, "scenarios")
     total = int(seconds * 1000)
     menu = draw.sample(names, draw.randint(1, min(3, len(names))))
     faults: list[Fault] = []
     for _ in range(draw.randint(2, 5)):
         at = draw.randrange(max(1, total - 1500))
-        faults += MOTIFS[draw.choice(menu)](draw, nodes, at)
+        faults += SCENARIOS[draw.choice(menu)](draw, nodes, at)
     return tuple(sorted(fault for fault in faults if fault.at < total))
 
 
 def draw_suited(seed: int, nodes: tuple[str, ...], seconds: float, names: Sequence[str]) -> Schedule:
-    """Draw one of these motifs for half of the seeds: what suits those who are there."""
+    """Draw one of these scenarios for half of the seeds: what suits those who are there."""
     draw = stream(seed, "suited")
     if not names or draw.random() < 0.5:
         return ()
     total = int(seconds * 1000)
-    faults = MOTIFS[draw.choice(names)](draw, nodes, draw.randrange(max(1, total // 5)))
+    faults = SCENARIOS[draw.choice(names)](draw, nodes, draw.randrange(max(1, total // 5)))
     return tuple(sorted(fault for fault in faults if fault.at < total))
 
 
 def draw_in_turn(seed: int, nodes: tuple[str, ...], seconds: float) -> Schedule:
-    """Draw one fault, and for every other seed a motif, of all there are in turn; often ``trouble``, too.
+    """Draw one fault, and for every other seed a scenario, of all there are in turn; often
+    ``fault-at-rare-point``, too.
 
     Whoever runs seeds in a row has seen every kind of fault soon, however rarely one is drawn by chance.
     """
     draw = stream(seed, "in turn")
     total = int(seconds * 1000)
-    kinds, motifs = kinds_named("all"), tuple(MOTIFS.values())
+    kinds, scenarios = kinds_named("all"), tuple(SCENARIOS.values())
     faults = [draw_fault(draw, kinds[seed % len(kinds)], nodes, total)]
     if seed % 2:
-        faults += motifs[seed // 2 % len(motifs)](draw, nodes, draw.randrange(max(1, total - 1500)))
+        faults += scenarios[seed // 2 % len(scenarios)](draw, nodes, draw.randrange(max(1, total - 1500)))
     if draw.random() < _TROUBLED:
-        faults.append(Fault(0, "trouble", total, (), draw.randint(*KINDS["trouble"].amounts)))
+        faults.append(
+            Fault(0, "fault-at-rare-point", total, (), draw.randint(*KINDS["fault-at-rare-point"].amounts))
+        )
     return tuple(sorted(fault for fault in faults if fault.at < total))

@@ -18,7 +18,7 @@ from tercet.sim.faults.catalog import KINDS
 from tercet.sim.faults.knobs import KNOBS
 
 from ..real.flags import FLAGS
-from ..workloads.features.registry import GUESTS
+from ..workloads.features.registry import FEATURES
 from .plan import Plan, mutation_named
 
 __all__ = ["NODES_MAX", "require_trusted", "trust_options"]
@@ -52,7 +52,7 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
             all actions), or a name that no campaign generates.
     """
     _require_known("size", plan.sizes or (), FLAGS if plan.against else KNOBS)
-    _require_known("guest", plan.guests or (), GUESTS)
+    _require_known("feature", plan.features or (), FEATURES)
     _require_known("fault", (fault.kind for fault in plan.schedule or ()), KINDS)
     mutation_named(plan.mutation)
     if not 1 <= plan.nodes <= NODES_MAX:

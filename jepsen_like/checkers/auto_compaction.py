@@ -41,7 +41,8 @@ def forgotten(history: History) -> list[tuple[int, int]]:
 
 
 def _told(operation: Operation, kinds: Container[str]) -> tuple[int, int] | None:
-    """When somebody asked who was told the newest revision, and that; ``kinds`` and guests' puts tell it."""
+    """When somebody asked who was told the newest revision, and that; ``kinds`` and features' puts tell
+    it."""
     result = operation.result
     if operation.f in kinds and isinstance(result, Response) and result.revision:
         return None if operation.serializable else (operation.invoke, result.revision)
@@ -61,7 +62,7 @@ def highest(compactions: list[tuple[int, int]], time: int) -> int:
 
 
 def check_forgotten(history: History) -> Verdict:
-    """Whether there was a reason for each compaction that the guest ``past`` was told of."""
+    """Whether there was a reason for each compaction that the feature ``auto-compaction`` was told of."""
     compactions = compactions_of(history)
     mine = [one for one in history.operations if one.f.startswith("past.") and one.returned is not None]
     for place, operation in enumerate(mine):
@@ -74,7 +75,7 @@ def check_forgotten(history: History) -> Verdict:
         ):
             reason = f"revision {revision} was forgotten, though all from {oldest} on were to be kept"
             return Verdict(
-                verdict="invalid", checker="past", reason=reason, core=(operation,), checked=place,
+                verdict="invalid", checker="auto-compaction", reason=reason, core=(operation,), checked=place,
                 total=len(mine),
             )  # fmt: skip
-    return Verdict(verdict="valid", checker="past", checked=len(mine), total=len(mine))
+    return Verdict(verdict="valid", checker="auto-compaction", checked=len(mine), total=len(mine))

@@ -14,7 +14,7 @@ from .errors import check_refusals
 from .etcd import examine
 from .etcd_evidence import validate_etcd
 from .hash_kv import check_hashes
-from .inline import check_guests, is_guests
+from .inline import check_features, is_features
 from .lease import check_leases
 from .linearizable import check_linearizable
 from .models import MODELS, Register
@@ -31,7 +31,7 @@ MODEL_NAMES = ("etcd", "own", "v2", *sorted(MODELS))
 def validate_operation(model: str | None, header: Header, operation: Operation) -> None:
     """Raise ``ValueError`` unless the model understands the operation; None is the header's model."""
     name = _model_name(model, header)
-    if header.guests and is_guests(operation):
+    if header.features and is_features(operation):
         return
     if name == "etcd":
         validate_etcd(operation)
@@ -59,18 +59,18 @@ def check_history(
     Raises:
         ValueError: an unknown model, or operations that the model does not have.
     """
-    if history.header.guests:
-        visited, forgotten = check_guests(history), check_forgotten(history)
+    if history.header.features:
+        visited, forgotten = check_features(history), check_forgotten(history)
         if visited.verdict != "invalid" and forgotten.verdict == "invalid":
             visited = forgotten
-        rest = tuple(operation for operation in history.operations if not is_guests(operation))
+        rest = tuple(operation for operation in history.operations if not is_features(operation))
         alone = _check_alone(msgspec.structs.replace(history, operations=rest), model, limits, core=core)
         return alone if alone.verdict == "invalid" or visited.verdict == "valid" else visited
     return _check_alone(history, model, limits, core=core)
 
 
 def _check_alone(history: History, model: str | None, limits: Limits | None, *, core: bool) -> Verdict:
-    """What is no guest's."""
+    """What is no feature's."""
     name = _model_name(model, history.header)
     if name == "etcd":
         return _check_etcd(history, limits)

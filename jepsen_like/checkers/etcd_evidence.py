@@ -3,7 +3,7 @@
 A write that was answered names its revision. A read names the revision it saw, and every key it shows names
 the revision of its last change; watch events and previous values say as much. So most of the order is
 written down. What is left are the revisions that nobody claims: *gaps*. A watch of all keys that was
-listening tells all of what a gap did; what it is silent about was done elsewhere, by the history's guests.
+listening tells all of what a gap did; what it is silent about was done elsewhere, by the history's features.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ class WriteCandidates:
         self, facts: Evidence, after: dict[int, int], header: Header, store: Store, used: dict[int, int]
     ) -> None:
         self.facts, self.after, self.store, self.used = facts, after, store, used
-        self.closed, self.guests = header.closed, bool(header.guests)
+        self.closed, self.features = header.closed, bool(header.features)
         self.puts: dict[tuple[str, str, int], list[int]] = {}  # those in a list do the same; see ``_alike``
         self.revokes: dict[int, list[int]] = {}  # by lease
         self.rest: list[int] = []
@@ -84,7 +84,7 @@ class WriteCandidates:
         found.sort(key=lambda item: item[:3])
         called_for = sum(rank == 0 for rank, *_ in found)
         yield from ((number, effects) for _, _, number, effects in found[:called_for])
-        if self.guests and evidence is None:  # likelier theirs than an unknown one that nobody noticed
+        if self.features and evidence is None:  # likelier theirs than an unknown one that nobody noticed
             yield None, []
         yield from ((number, effects) for _, _, number, effects in found[called_for:])
         if not self.closed:
@@ -100,7 +100,7 @@ class WriteCandidates:
                 if dict(effects) == told:
                     fitting.append((bool(self.facts.unknown[number].range_end), self.after[number], number))
             yield from ((number, list(told.items())) for _, _, number in sorted(fitting))
-        if not self.closed or (self.guests and not told):
+        if not self.closed or (self.features and not told):
             yield None, list(told.items())
 
     def _possible(self, revision: int, evidence: dict[str, str | None] | None) -> Iterator[int]:

@@ -5,7 +5,7 @@ gap was made by an operation whose outcome is unknown, each used once and only i
 before its invocation saw that revision or a later one. Mostly a watch has told what it did, or somebody saw a
 key with that revision, and there is one candidate (``etcd_authors``). Where there is more than one the
 likeliest is tried first, and going back undoes the replay to the last choice. In a store that is not closed,
-strangers may fill gaps, too; with guests in it, those in which nothing happened to the history's own keys.
+strangers may fill gaps, too; with features in it, those in which nothing happened to the history's own keys.
 
 Revisions left of the last one seen need no search: an unknown operation that nobody noticed may have
 happened later, or never.

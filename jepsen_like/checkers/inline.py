@@ -1,23 +1,23 @@
-"""Guests judge each answer themselves (``workloads.guests``): what they found wrong is the verdict."""
+"""Features judge each answer themselves (``workloads.features``): what they found wrong is the verdict."""
 
 from __future__ import annotations
 
 from ..history.format import History, Operation
 from .verdict import Verdict
 
-__all__ = ["check_guests", "is_guests"]
+__all__ = ["check_features", "is_features"]
 
 
-def is_guests(operation: Operation) -> bool:
-    """Whether it is a guest's, and not about the keys that the other checkers know."""
+def is_features(operation: Operation) -> bool:
+    """Whether it is a feature's, and not about the keys that the other checkers know."""
     return "." in operation.f
 
 
-def check_guests(history: History) -> Verdict:
-    """Invalid with the first thing that a guest found wrong; unknown when one has judged nothing."""
-    mine = sorted(filter(is_guests, history.operations), key=lambda operation: operation.invoke)
+def check_features(history: History) -> Verdict:
+    """Invalid with the first thing that a feature found wrong; unknown when one has judged nothing."""
+    mine = sorted(filter(is_features, history.operations), key=lambda operation: operation.invoke)
     total = len(mine)
-    judged = dict.fromkeys(history.header.guests, 0)
+    judged = dict.fromkeys(history.header.features, 0)
     for place, operation in enumerate(mine):
         kind = operation.f.partition(".")[0]
         if operation.outcome == "ok" and operation.error:
@@ -34,6 +34,6 @@ def check_guests(history: History) -> Verdict:
             judged[kind] = judged.get(kind, 0) + operation.value
     idle = [kind for kind, count in judged.items() if not count]
     if idle:
-        reason = f"the run was too short to judge anything of its guests {', '.join(idle)}"
-        return Verdict(verdict="unknown", checker="guests", reason=reason, total=total)
-    return Verdict(verdict="valid", checker="guests", checked=total, total=total)
+        reason = f"the run was too short to judge anything of its features {', '.join(idle)}"
+        return Verdict(verdict="unknown", checker="features", reason=reason, total=total)
+    return Verdict(verdict="valid", checker="features", checked=total, total=total)

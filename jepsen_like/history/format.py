@@ -226,8 +226,8 @@ class Header(_Record, frozen=True, omit_defaults=True, tag="history", tag_field=
     is the time from which on nothing was broken any more; 0: not known. ``fast_clocks`` is the share by which
     the members' clocks may have run fast, 1 when they may have leapt anywhere. ``compactions`` are the times
     at which one was asked for, and its revision. ``offices`` are the times at which a leader took office, and
-    ``handover_seconds`` what of a lease's counted time each of these may cost; 0: all of it. ``guests``: who
-    else wrote to the store, below ``g/`` only: revisions may be theirs, keys elsewhere never are.
+    ``handover_seconds`` what of a lease's counted time each of these may cost; 0: all of it. ``features``:
+    who else wrote to the store, below ``g/`` only: revisions may be theirs, keys elsewhere never are.
     ``retention``: members compact by themselves what is older than so many seconds; 0: they never do.
     ``initial``: the value of every register before its first write (register models only).
     """
@@ -242,7 +242,7 @@ class Header(_Record, frozen=True, omit_defaults=True, tag="history", tag_field=
     compactions: tuple[tuple[int, int], ...] = ()
     offices: tuple[int, ...] = ()
     handover_seconds: float = 0.0
-    guests: tuple[str, ...] = ()
+    features: tuple[str, ...] = ()
     retention: float = 0.0
     initial: Scalar = None
 

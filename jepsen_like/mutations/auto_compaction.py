@@ -1,4 +1,5 @@
-"""Planted bugs of members that forget the past by themselves: B40 and B41 of the bug zoo."""
+"""Planted bugs of members that forget the past by themselves: auto-compaction-ignores-retention and
+watch-skips-compacted of the bug zoo."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ def _b41() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B40",
+        "auto-compaction-ignores-retention",
         "a slip",
         "Automatic compaction forgets all up to now, not what is older than the retention.",
         "automatic compaction, and a read of what was there a moment ago",
@@ -45,7 +46,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B41",
+        "watch-skips-compacted",
         "a slip",
         "A watch whose past is compacted goes on with what is left, and says nothing of it.",
         "automatic compaction, and a watch from before",

@@ -1,4 +1,5 @@
-"""Planted bugs that clients see as lost or doubled writes: B35 and B36 of the bug zoo."""
+"""Planted bugs that clients see as lost or doubled writes: retry-non-idempotent and log-dropped-on-restart
+of the bug zoo."""
 
 from __future__ import annotations
 
@@ -25,9 +26,9 @@ async def _call_again(
     read: Callable[[bytes], Any],
     timeout: float | None = None,
     *,
-    repeatable: bool = False,
+    idempotent: bool = False,
 ) -> Any:
-    return await _call(self, path, request, read, timeout, repeatable=True)
+    return await _call(self, path, request, read, timeout, idempotent=True)
 
 
 def _b35() -> AbstractContextManager[None]:
@@ -47,7 +48,7 @@ def _b36() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B35",
+        "retry-non-idempotent",
         "Jepsen jetcd 0.8.2",
         "The client repeats every call whose outcome it does not know, writes and transactions, too.",
         "a connection lost between a write and its answer",
@@ -55,7 +56,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B36",
+        "log-dropped-on-restart",
         "Jepsen Redis-Raft",
         "A member that starts from the state it has applied takes the log behind it for void.",
         "writes, and a majority that falls and comes back before it has applied them durably",

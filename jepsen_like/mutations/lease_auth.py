@@ -1,4 +1,5 @@
-"""Planted bugs of leases and of authentication: B25, B31 and B32 of the bug zoo."""
+"""Planted bugs of leases and of authentication: auth-off-after-restart, deposed-leader-expires-leases and
+lease-checkpoint-lost of the bug zoo."""
 
 from __future__ import annotations
 
@@ -65,7 +66,7 @@ def _b32() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B25",
+        "auth-off-after-restart",
         "etcd 14571",
         "A member that starts from its disk takes authentication to be off.",
         "authentication on, a restart, and a request without a user at that member",
@@ -73,7 +74,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B31",
+        "deposed-leader-expires-leases",
         "etcd 12528, 15247",
         "A leader that was replaced goes on counting leases, and what it ends counts in any term.",
         "a change of leader, and renewals at the new one",
@@ -81,7 +82,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B32",
+        "lease-checkpoint-lost",
         "etcd 20273",
         "What was left of a lease is forgotten, so that every leader starts its whole time anew.",
         "changes of leader closer together than the lease lasts",

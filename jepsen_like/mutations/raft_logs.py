@@ -1,4 +1,5 @@
-"""Planted bugs of replication: B4 to B8 of the bug zoo, and acknowledging before the disk is synced."""
+"""Planted bugs of replication: commit-old-term to commit-beyond-append of the bug zoo, and acknowledging
+before the disk is synced."""
 
 from __future__ import annotations
 
@@ -105,7 +106,7 @@ HARMLESS = Mutation(
 
 MUTATIONS = (
     Mutation(
-        "B4",
+        "commit-old-term",
         "Raft figure 8",
         "A leader commits an entry of an older term as soon as a majority holds it.",
         "several leader changes, each with partial replication",
@@ -113,7 +114,7 @@ MUTATIONS = (
         outside="four terms, some twenty moves",
     ),
     Mutation(
-        "B5",
+        "match-from-reject-hint",
         "CCF, NSDI 2025",
         "A refused append raises the leader's idea of what the follower holds to the refusal's hint.",
         "a follower whose log diverges from a new leader's",
@@ -121,7 +122,7 @@ MUTATIONS = (
         scope=Scope(terms=3, entries=0),
     ),
     Mutation(
-        "B6",
+        "ack-whole-log",
         "CCF, NSDI 2025",
         "A follower acknowledges its whole log, not just what the request proves to agree. (Shown with a "
         "leader that starts over from the beginning after a refusal, which is slow but right: the shipped "
@@ -131,7 +132,7 @@ MUTATIONS = (
         scope=Scope(terms=3, entries=1, batch=1),
     ),
     Mutation(
-        "B7",
+        "truncate-without-conflict",
         "CCF, NSDI 2025",
         "A follower cuts its log behind every append, conflict or not.",
         "a delayed or repeated old append",
@@ -139,7 +140,7 @@ MUTATIONS = (
         scope=Scope(terms=1, entries=2),
     ),
     Mutation(
-        "B8",
+        "commit-beyond-append",
         "Raft 5.3",
         "A follower commits up to the leader's commit index, even beyond the last entry of the request.",
         "a short append, a high commit index, a stale tail",

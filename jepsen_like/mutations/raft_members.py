@@ -1,4 +1,5 @@
-"""Planted bugs of membership changes and snapshots: B9 to B14 and B30 of the bug zoo."""
+"""Planted bugs of membership changes and snapshots: overlapping-conf-change to heartbeat-commit-unchecked
+and overlapping-snapshots of the bug zoo."""
 
 from __future__ import annotations
 
@@ -152,7 +153,7 @@ _REMOVE_2, _REMOVE_3 = ((int(ChangeKind.REMOVE), 2),), ((int(ChangeKind.REMOVE),
 
 MUTATIONS = (
     Mutation(
-        "B9",
+        "overlapping-conf-change",
         "Ongaro, raft-dev 2015",
         "A leader takes a configuration change at once: before it has committed in its own term, and while "
         "another change is under way. (The first alone cannot bite here: a change takes effect when it is "
@@ -162,7 +163,7 @@ MUTATIONS = (
         scope=Scope(terms=2, entries=1, changes=(_REMOVE_2, _REMOVE_3)),
     ),
     Mutation(
-        "B10",
+        "joint-single-majority",
         "CCF, NSDI 2025",
         "A joint configuration decides by a majority of all its voters instead of one of each group.",
         "a joint change, and majorities that do not meet",
@@ -170,7 +171,7 @@ MUTATIONS = (
         scope=Scope(terms=2, entries=1, changes=((*_REMOVE_2, *_REMOVE_3),)),
     ),
     Mutation(
-        "B11",
+        "campaign-with-unapplied-conf",
         "etcd 7280, raft 456",
         "A node campaigns although it has not applied a configuration change that it knows to be committed.",
         "two changes committed, a state machine that stands still on one node",
@@ -178,7 +179,7 @@ MUTATIONS = (
         scope=Scope(terms=2, entries=1, stalls=1, changes=((*_REMOVE_2, *_REMOVE_3),)),
     ),
     Mutation(
-        "B12",
+        "outgoing-voter-no-campaign",
         "etcd 12359",
         "In a joint configuration an old voter that is to go may not campaign.",
         "a joint configuration, a leader that crashes after it has sent an entry to such a voter alone",
@@ -186,7 +187,7 @@ MUTATIONS = (
         outside="liveness",
     ),
     Mutation(
-        "B13",
+        "ack-from-old-session",
         "etcd-raft 349",
         "An append's answer counts although it comes from an earlier life of the member.",
         "a member removed, wiped and added again in one term, and a delayed answer",
@@ -194,7 +195,7 @@ MUTATIONS = (
         outside="a disk that is wiped",
     ),
     Mutation(
-        "B14",
+        "heartbeat-commit-unchecked",
         "etcd 21178",
         "A follower believes a heartbeat's commit index, whatever its own log holds.",
         "a learner removed, wiped and added again, and a delayed heartbeat",
@@ -202,7 +203,7 @@ MUTATIONS = (
         outside="a disk that is wiped",
     ),
     Mutation(
-        "B30",
+        "overlapping-snapshots",
         "etcd 18055, 20271",
         "A follower takes a second snapshot while it loads one, and takes the end of the first for that of "
         "the second.",

@@ -1,4 +1,4 @@
-"""Planted bugs of reads: B15 to B19 of the bug zoo."""
+"""Planted bugs of reads: read-before-term-commit to read-without-quorum of the bug zoo."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _b19() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B15",
+        "read-before-term-commit",
         "etcd 7331",
         "A leader confirms reads before it has committed an entry of its own term.",
         "a change of leader, and a read at once",
@@ -85,7 +85,7 @@ MUTATIONS = (
         scope=Scope(terms=2, entries=0, reads=1),
     ),
     Mutation(
-        "B16",
+        "read-context-reused",
         "etcd 20418",
         "Every read round has the same number, so that answers to an old round confirm a new read.",
         "two reads, and a new leader in between",
@@ -93,7 +93,7 @@ MUTATIONS = (
         scope=Scope(terms=2, entries=1, reads=2),
     ),
     Mutation(
-        "B17",
+        "single-node-early-read",
         "etcd-raft 105",
         "A leader that is alone confirms reads before it has committed in its own term.",
         "one member, a crash after an acknowledged write, and a read at once",
@@ -102,7 +102,7 @@ MUTATIONS = (
         scope=Scope(nodes=1, terms=2, entries=1, reads=1, crashes=1, slow_writes=1),
     ),
     Mutation(
-        "B18",
+        "leader-lease-too-long",
         "Raft 6.4.1",
         "A lease is longer than the voters' promise, and the voters do not keep it.",
         "leases on, a leader cut off, and a read there",
@@ -110,7 +110,7 @@ MUTATIONS = (
         outside="clocks",
     ),
     Mutation(
-        "B19",
+        "read-without-quorum",
         "etcd 0.4.1",
         "A leader answers reads without asking anybody whether it still leads.",
         "a leader cut off, a new leader that writes, and a read at the old one",

@@ -1,4 +1,4 @@
-"""Planted bugs of stability: B20 and B21 of the bug zoo."""
+"""Planted bugs of stability: no-prevote-check-quorum and stale-leader-not-notified of the bug zoo."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _b21() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B20",
+        "no-prevote-check-quorum",
         "Howard and Abraham 2020",
         "Pre-vote and check-quorum do nothing although they are on.",
         "a node that hears everybody but the leader",
@@ -57,7 +57,7 @@ MUTATIONS = (
         outside="liveness",
     ),
     Mutation(
-        "B21",
+        "stale-leader-not-notified",
         "etcd 8334",
         "A node does not tell a leader of an older term that there is a newer one.",
         "a node that raised its term while it was cut off",

@@ -1,4 +1,4 @@
-"""Planted bugs of elections: B1, B2 and B3 of the bug zoo."""
+"""Planted bugs of elections: double-vote, vote-before-fsync and vote-ignores-last-term of the bug zoo."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _b3() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B1",
+        "double-vote",
         "Raft 5.2",
         "A node grants a vote without looking whom it voted for in this term.",
         "two candidates in one term",
@@ -48,7 +48,7 @@ MUTATIONS = (
         scope=Scope(terms=1, entries=0),
     ),
     Mutation(
-        "B2",
+        "vote-before-fsync",
         "Raft 5.2",
         "A node tells its vote before term and vote are on its disk.",
         "a vote, a crash before the write ends, a second candidate in the same term",
@@ -56,7 +56,7 @@ MUTATIONS = (
         scope=Scope(terms=1, entries=0, crashes=1, strict=False),
     ),
     Mutation(
-        "B3",
+        "vote-ignores-last-term",
         "Raft 5.4.1",
         "A log counts as up to date when it is long enough, whatever the term of its last entry.",
         "a long stale log against a short newer one",

@@ -21,58 +21,62 @@ __all__ = ["AIMS", "MutationResult", "SearchHint", "hunt_simulated"]
 
 
 class SearchHint(msgspec.Struct, frozen=True):
-    """Where to look for a bug, by its description: motifs or other faults, cluster sizes taken in turn, what
-    the clients do ("" and 0: as drawn), and who else is there (None: as drawn)."""
+    """Where to look for a bug, by its description: scenarios or other faults, cluster sizes taken in turn,
+    what the clients do ("" and 0: as drawn), and who else is there (None: as drawn)."""
 
-    motifs: str = "motifs"
+    scenarios: str = "scenarios"
     sizes: tuple[int, ...] = (3, 5)
     profile: str = ""
     pause_ms: int = 0
     seconds: float = 8.0
     clients: int = 0
-    guests: tuple[str, ...] | None = None
+    features: tuple[str, ...] | None = None
 
 
-#: What each bug needs; others get any motif.
+#: What each bug needs; others get any scenario.
 AIMS: Final[Mapping[str, SearchHint]] = MappingProxyType(
     {
-        "B1": SearchHint("motifs:split-vote,deposed"),
-        "B2": SearchHint("motifs:split-vote,falling-in-turn"),
-        "B3": SearchHint("motifs:lonely-tail,deposed"),
-        "B4": SearchHint("motifs:deposed,lonely-tail"),
-        "B5": SearchHint("motifs:lonely-tail"),
-        "B6": SearchHint("motifs:lonely-tail"),
-        "B8": SearchHint("motifs:lonely-tail,late-messages"),
-        "B22": SearchHint("motifs:all-fall", (1,), "register", 100),
-        "B23": SearchHint("motifs:falling-between,all-fall", (3,), "", 200),
-        "B24": SearchHint("motifs:trusted-page-cache", (3,), "register", 50, clients=1),
-        "B25": SearchHint("motifs:locking-up", (3,), "", 200),
-        "B26": SearchHint("motifs:left-behind", (3,), "watch", 60, 15.0),
-        "B27": SearchHint("motifs:slow-ears,compacting", (3,), "watch", 100),
-        "B28": SearchHint("motifs:compacting,slow-ears", (3,), "watch", 100),
-        "B28-starved": SearchHint("motifs:slow-ears", (3,), "watch", 60),
-        "B29": SearchHint("motifs:compacting", (3,), "", 100),
-        "B30-receiver": SearchHint("motifs:two-snapshots", (3,), "mix", 60, 15.0),
-        "B31": SearchHint("motifs:two-minds,deposed,moved", (3,), "lease"),
-        "B32": SearchHint("motifs:moved", (3,), "checkpoint", 0, 24.0),
-        "B34": SearchHint("motifs:falling-between,deposed,slow-ears", (3,), "watch", 100),
-        "B35": SearchHint("motifs:deposed,falling-between", (3,), "append", 100),
-        "B36": SearchHint("motifs:all-fall,falling-in-turn", (3,), "append", 100),
-        "B37": SearchHint("all", (3,), guests=("tokens",)),
-        "B38": SearchHint("all", (3,), guests=("tokens",)),
-        "B39": SearchHint("all", (3,), guests=("signed-tokens",)),
-        "B40": SearchHint("all", (3,), guests=("past",)),
-        "B41": SearchHint("all", (3,), guests=("past",)),
-        "apply-depends-on-clock": SearchHint("all", (3,), guests=("machines",)),
-        "set-order-per-member": SearchHint("all", (3,), guests=("machines",)),
-        "V1": SearchHint("motifs:moved", (3,), "v2", 60),
-        "V2": SearchHint("motifs:falling-in-turn", (3,), "v2", 60),
-        "keys-only-lease": SearchHint("all", (3,), guests=("contests",)),
-        "unreported-loss": SearchHint("all", (3,), guests=("contests",)),
-        "unwatched-key": SearchHint("all", (3,), guests=("contests",)),
-        "ack-before-fsync": SearchHint("motifs:unsynced-majority"),
-        "serve-before-replay": SearchHint("motifs:all-fall,falling-in-turn", (3,)),
-        "progress-below-start": SearchHint("motifs:left-behind,slow-ears", (3,), "watch", 100),
+        "double-vote": SearchHint("scenarios:split-vote,deposed"),
+        "vote-before-fsync": SearchHint("scenarios:split-vote,rolling-crash"),
+        "vote-ignores-last-term": SearchHint("scenarios:divergent-log,deposed"),
+        "commit-old-term": SearchHint("scenarios:deposed,divergent-log"),
+        "match-from-reject-hint": SearchHint("scenarios:divergent-log"),
+        "ack-whole-log": SearchHint("scenarios:divergent-log"),
+        "commit-beyond-append": SearchHint("scenarios:divergent-log,late-messages"),
+        "single-node-skips-fsync": SearchHint("scenarios:power-loss-all", (1,), "register", 100),
+        "applied-index-not-atomic": SearchHint("scenarios:crash-at-commit,power-loss-all", (3,), "", 200),
+        "trust-page-cache": SearchHint("scenarios:trusted-page-cache", (3,), "register", 50, clients=1),
+        "auth-off-after-restart": SearchHint("scenarios:auth-enable-lag", (3,), "", 200),
+        "watch-replays-after-snapshot": SearchHint("scenarios:left-behind", (3,), "watch", 60, 15.0),
+        "premature-progress": SearchHint("scenarios:slow-watchers,compacting", (3,), "watch", 100),
+        "compaction-drops-tombstone": SearchHint("scenarios:compacting,slow-watchers", (3,), "watch", 100),
+        "slow-watch-drops-events": SearchHint("scenarios:slow-watchers", (3,), "watch", 60),
+        "compaction-not-atomic": SearchHint("scenarios:compacting", (3,), "", 100),
+        "snapshot-replaced-during-install": SearchHint("scenarios:two-snapshots", (3,), "mix", 60, 15.0),
+        "deposed-leader-expires-leases": SearchHint(
+            "scenarios:stale-leader,deposed,leader-transfers", (3,), "lease"
+        ),
+        "lease-checkpoint-lost": SearchHint("scenarios:leader-transfers", (3,), "checkpoint", 0, 24.0),
+        "watch-resumes-from-now": SearchHint(
+            "scenarios:crash-at-commit,deposed,slow-watchers", (3,), "watch", 100
+        ),
+        "retry-non-idempotent": SearchHint("scenarios:deposed,crash-at-commit", (3,), "append", 100),
+        "log-dropped-on-restart": SearchHint("scenarios:power-loss-all,rolling-crash", (3,), "append", 100),
+        "stream-keeps-expired-token": SearchHint("all", (3,), features=("tokens",)),
+        "idle-token-never-expires": SearchHint("all", (3,), features=("tokens",)),
+        "jwt-expiry-checked-once": SearchHint("all", (3,), features=("signed-tokens",)),
+        "auto-compaction-ignores-retention": SearchHint("all", (3,), features=("auto-compaction",)),
+        "watch-skips-compacted": SearchHint("all", (3,), features=("auto-compaction",)),
+        "apply-depends-on-clock": SearchHint("all", (3,), features=("machines",)),
+        "set-order-per-member": SearchHint("all", (3,), features=("machines",)),
+        "v2-refresh-keeps-deadline": SearchHint("scenarios:leader-transfers", (3,), "v2", 60),
+        "v2-events-not-persisted": SearchHint("scenarios:rolling-crash", (3,), "v2", 60),
+        "keys-only-lease": SearchHint("all", (3,), features=("lock",)),
+        "unreported-loss": SearchHint("all", (3,), features=("lock",)),
+        "unwatched-key": SearchHint("all", (3,), features=("lock",)),
+        "ack-before-fsync": SearchHint("scenarios:unsynced-majority"),
+        "serve-before-replay": SearchHint("scenarios:power-loss-all,rolling-crash", (3,)),
+        "progress-below-start": SearchHint("scenarios:left-behind,slow-watchers", (3,), "watch", 100),
     }
 )
 
@@ -110,7 +114,7 @@ def hunt_simulated(
     """Hunt one planted bug for so many seeds and minutes at most, in runs of ``seconds`` (None: its aim's).
 
     What was found is shrunk, and the short plan carried out ``replays`` >= 1 times more.
-    The motifs of faults are those that its description asks for; their times and victims are chance.
+    The scenarios of faults are those that its description asks for; their times and victims are chance.
     """
     started = time.monotonic()
     tried, used = 0, 0.0
@@ -166,7 +170,7 @@ def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) ->
             profile=aim.profile,
             pause_ms=aim.pause_ms,
             clients=aim.clients,
-            guests=aim.guests,
-            faults=aim.motifs,
+            features=aim.features,
+            faults=aim.scenarios,
             mutation=mutation,
         )

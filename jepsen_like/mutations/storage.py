@@ -108,7 +108,7 @@ def _serve_before_replay() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B22",
+        "single-node-skips-fsync",
         "etcd 14370",
         "A member that is alone counts an entry as durable as soon as it is owed to the disk.",
         "one member, a write, a power cut before the sync",
@@ -116,7 +116,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B23",
+        "applied-index-not-atomic",
         "etcd 13766, 14685",
         "The applied index is written to the backend in a commit of its own, before what was applied.",
         "a crash between the two commits",
@@ -124,7 +124,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B24",
+        "trust-page-cache",
         "etcd 14143",
         "Log records that were read at the start count as durable, wherever they were read from.",
         "slow disks; a majority killed in its syncs, started again, and then without power",
@@ -132,7 +132,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B29",
+        "compaction-not-atomic",
         "etcd 17780, 18667",
         "A compaction is only on disk once it is finished, what it drops already before.",
         "a crash in the middle of a compaction",
@@ -140,7 +140,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B30-receiver",
+        "snapshot-replaced-during-install",
         "etcd 18055, 20271",
         "A snapshot may take the place of another that is just being installed.",
         "a follower that lags, and two snapshots in a short time",

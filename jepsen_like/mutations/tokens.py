@@ -1,4 +1,5 @@
-"""Planted bugs of tokens that run out: B37 to B39 of the bug zoo."""
+"""Planted bugs of tokens that run out: stream-keeps-expired-token to jwt-expiry-checked-once of the bug
+zoo."""
 
 from __future__ import annotations
 
@@ -51,7 +52,7 @@ def _b39() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B37",
+        "stream-keeps-expired-token",
         "etcd 11954, 13413",
         "A watch that begins anew, and who renews a lease, go on with a token that has run out.",
         "a watch or a renewal after a pause that is longer than a token's life",
@@ -59,7 +60,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B38",
+        "idle-token-never-expires",
         "etcd 6554",
         "A token that nobody uses any more stays good.",
         "a token that is used again after its time",
@@ -67,7 +68,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B39",
+        "jwt-expiry-checked-once",
         "etcd 8287",
         "A signed token has its time compared by who sees it first, and never again.",
         "a signed token that a member has known for longer than its life",

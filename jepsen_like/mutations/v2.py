@@ -1,4 +1,4 @@
-"""Planted bugs of API 2: V1 and V2 of the bug zoo."""
+"""Planted bugs of API 2: v2-refresh-keeps-deadline and v2-events-not-persisted of the bug zoo."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _v2() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "V1",
+        "v2-refresh-keeps-deadline",
         "vip-manager and its kind",
         "Refreshing a key of API 2 writes a new date, and the leader goes on counting from the old one.",
         "a key that is renewed before it ends",
@@ -48,7 +48,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "V2",
+        "v2-events-not-persisted",
         "etcd 2.x, snapshots",
         "The last events of API 2 are not on disk: a watch that goes on after a restart misses some.",
         "a member that dies under writes, and a watch that goes on there",

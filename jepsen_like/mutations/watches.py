@@ -89,7 +89,7 @@ def _b34() -> AbstractContextManager[None]:
 
 MUTATIONS = (
     Mutation(
-        "B26",
+        "watch-replays-after-snapshot",
         "etcd 15271",
         "After its member was caught up by a snapshot a watch goes on from before what it was told.",
         "a watch on a member that lags until it needs a snapshot",
@@ -97,7 +97,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B27",
+        "premature-progress",
         "etcd 15220",
         "A request for progress is answered at once, whatever the stream's watches are still owed.",
         "a watch of the past, and a request for progress before it has caught up",
@@ -113,7 +113,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B28",
+        "compaction-drops-tombstone",
         "etcd 19179",
         "A compaction drops a deletion that was made at the very revision it keeps.",
         "a compaction at a deletion, and a watch from there",
@@ -121,7 +121,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B28-starved",
+        "slow-watch-drops-events",
         "etcd 17529, 18089",
         "What does not fit into the queue of a slow watch is dropped.",
         "several writes before the stream takes what it is sent",
@@ -129,7 +129,7 @@ MUTATIONS = (
         world="simulated",
     ),
     Mutation(
-        "B34",
+        "watch-resumes-from-now",
         "Jepsen etcd 3.4.3",
         "A watch that connects again asks from revision 0, which means from now.",
         "a connection lost under writes",

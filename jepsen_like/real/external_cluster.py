@@ -56,8 +56,8 @@ def require_observable(plan: Plan) -> None:
         raise ValueError(f"--faults {plan.faults}: a cluster that somebody else runs is only observed")
     if plan.against or plan.mutation:
         raise ValueError("--endpoints goes with neither --against nor --mutation")
-    if plan.guests:
-        raise ValueError("--guests: they may change what others have, so not with --endpoints")
+    if plan.features:
+        raise ValueError("--features: they may change what others have, so not with --endpoints")
     if plan.profile in PROFILES and plan.profile not in _NAMED:
         raise ValueError(f"--workload {plan.profile}: with --endpoints need {', '.join(_NAMED)}, or a file")
 

@@ -1,7 +1,7 @@
 """The workloads and judges of campaigns on real processes: etcd's, or any that take etcd's flags.
 
 The schedule is that of a simulated run, carried out by ``sim.faults.nemesis`` on links and lives that are
-real (``world.py``). Real time is not repeatable: the same seed gives the same faults, not the same run.
+real (``world.py``). Real time is not idempotent: the same seed gives the same faults, not the same run.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tercet.sim.run import Result
 
 from ..campaign.plan import Plan, Record, RunResult, conclude, workload_for, written_out
 from ..campaign.store import save_run
-from ..workloads.features.registry import GUESTS, faults_for
+from ..workloads.features.registry import FEATURES, faults_for
 from ..workloads.kv import Workload, is_limited
 from ..workloads.user import UserWorkload
 from .disk import DAMAGES
@@ -43,13 +43,13 @@ __all__ = ["POSSIBLE", "RealRun", "carry_out_for_real", "program_named", "requir
 #: the others.
 POSSIBLE: Final = (
     "partition", "isolate", "isolate-leader", "one-way", "deaf", "mute", "bridge", "ring",
-    "latency", "distance", "loss", "bandwidth", "clog", "reset", "half-open", "refuse",
+    "latency", "wan-latency", "loss", "bandwidth", "clog", "reset", "half-open", "refuse",
     "kill", "pause",
     "compact", "defragment", "move-leader", "grow", "replace", "rolling-restart", "auth",
     "black-hole", "cut-snapshot", "wipe", *DAMAGES, "disk-full",
 )  # fmt: skip
-_ALWAYS: Final = "rush"  # the guest that keeps members busy while they are killed
-#: Fields of ``MemberConfig`` that every etcd has a flag for: who asks for no others can be a guest.
+_ALWAYS: Final = "heavy-writes"  # the feature that keeps members busy while they are killed
+#: Fields of ``MemberConfig`` that every etcd has a flag for: who asks for no others can be a feature.
 _FLAGS: Final = frozenset({"auto_compaction_retention", "auth_token_ttl"})
 _KILLS: Final = (1, 4)  # in a run in which anything may happen, beside those that are drawn with the rest
 _DOWN_MS: Final = (100, 1000)
@@ -91,7 +91,7 @@ def require_possible(plan: Plan) -> None:
         raise ValueError(f"--workload {plan.profile} needs members with options: not with --against")
     if not _knows(program_named(plan.against), options):
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
-        raise ValueError(f"--guests {','.join(plan.guests or ())} need members with {flags}")
+        raise ValueError(f"--features {','.join(plan.features or ())} need members with {flags}")
 
 
 def run_against(
@@ -122,16 +122,16 @@ def _kinds(plan: Plan) -> tuple[str, ...]:
 def _possible(plan: Plan) -> Plan:
     """The plan written out, with faults that can be done to processes."""
     schedule = _draw_schedule(plan) if plan.schedule is None else plan.schedule
-    guests = plan.guests
-    if guests is None:
-        guests = () if plan.profile else (_ALWAYS, _draw_guest(plan.seed, program_named(plan.against)))
+    features = plan.features
+    if features is None:
+        features = () if plan.profile else (_ALWAYS, _draw_feature(plan.seed, program_named(plan.against)))
     if plan.schedule is None and plan.faults == "all":
-        schedule = faults_for(guests, schedule, plan.seconds)
+        schedule = faults_for(features, schedule, plan.seconds)
     return written_out(
         msgspec.structs.replace(
             plan,
             profile=plan.profile or "mix",
-            guests=guests,
+            features=features,
             pause_ms=plan.pause_ms or _PAUSE_MS,
             schedule=schedule,
             sizes=draw_flags(plan.seed, program_named(plan.against)) if plan.sizes is None else plan.sizes,
@@ -153,14 +153,14 @@ def _draw_schedule(plan: Plan) -> Schedule:
     return tuple(sorted((*drawn, *kills)))
 
 
-def _draw_guest(seed: int, program: Sequence[str]) -> str:
+def _draw_feature(seed: int, program: Sequence[str]) -> str:
     """One that needs nothing of members but what every etcd has, and this program, too."""
     undemanding = [
         name
-        for name, one in GUESTS.items()
+        for name, one in FEATURES.items()
         if one.drawn and one.options.keys() <= _FLAGS and not one.fault and _knows(program, one.options)
     ]
-    return stream(seed, "against/guests").choice(undemanding)
+    return stream(seed, "against/features").choice(undemanding)
 
 
 def _knows(program: Sequence[str], options: Mapping[str, object]) -> bool:

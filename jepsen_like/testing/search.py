@@ -23,10 +23,12 @@ from .runs import SimulationResult
 __all__ = ["by_hypothesis", "by_seeds", "faults_for", "for_simulations", "with_fewer_faults"]
 
 #: Families of what operators and a cluster's clients do, and of disks that fail; only when they are named.
-_OPERATOR = frozenset({"compaction", "members", "auth", "transfer", "harm", "full", "errors", "lives"})
+_OPERATOR = frozenset(
+    {"compaction", "members", "auth", "transfer", "disk-corruption", "full", "errors", "client"}
+)
 _OF_MEMBERS = frozenset({
-    "duplicate", "reorder", "corrupt", "no-appends", "no-answers", "no-heartbeats", "no-votes", "no-reads",
-    "black-hole", "cut-snapshot", "late-word", "late-answer", "torn-write",
+    "duplicate", "reorder", "corrupt", "no-appends", "no-responses", "no-heartbeats", "no-votes", "no-reads",
+    "black-hole", "cut-snapshot", "stall-after-fsync", "stall-after-apply", "torn-write",
     "isolate-leader", "crash-at-disk", "crash-in-sync", "crash-at-point", "crash-at-rare-point", "slow-disk",
 })  # fmt: skip
 _MARGIN = 1.5  # faults make a test longer

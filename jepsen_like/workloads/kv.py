@@ -23,7 +23,7 @@ from ..history.format import Header, History, Operation, Response
 from .admin import keep_up
 from .clients.gateway import GatewayClient
 from .clients.operations import perform
-from .features.registry import options_for, receive_guests, upgrade_for
+from .features.registry import options_for, receive_features, upgrade_for
 from .generator import DRAWS, PREFIX, PREFIX_END, ClientView
 from .leases import hold_leases
 from .quota_recovery import make_room
@@ -64,7 +64,7 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     limited: bool = False  # for servers that have no more than Kubernetes needs; never drawn
     ttls: tuple[int, int] = (2, 4)  # of leases, seconds: from, below
     options: Mapping[str, Any] = {}  # fields of ``MemberConfig``
-    motifs: tuple[str, ...] = ()  # of ``motifs.MOTIFS``, that show most of it
+    scenarios: tuple[str, ...] = ()  # of ``scenarios.SCENARIOS``, that show most of it
 
 
 PROFILES: Final[Mapping[str, WorkloadSpec]] = MappingProxyType(
@@ -82,7 +82,7 @@ PROFILES: Final[Mapping[str, WorkloadSpec]] = MappingProxyType(
         ),
         "txn": WorkloadSpec(weights={"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3, watchers=1),
         "append": WorkloadSpec(weights={"append": 60, "get": 40}, keys=2, watchers=1),
-        "lease": WorkloadSpec(weights={}, leases=True, request_seconds=1.5, motifs=("to-and-fro",)),
+        "lease": WorkloadSpec(weights={}, leases=True, request_seconds=1.5, scenarios=("leader-flap",)),
         "checkpoint": WorkloadSpec(
             weights={},
             leases=True,
@@ -123,28 +123,28 @@ class Workload:
         seed: goes into the history's header; the clients draw from their own worlds.
         profile: how they behave.
         fast_clocks: see ``history.Header``.
-        guests: see ``workloads.guests``.
+        features: see ``workloads.features``.
     """
 
     def __init__(
-        self, seed: int, profile: WorkloadSpec, *, fast_clocks: float = 0.0, guests: tuple[str, ...] = ()
+        self, seed: int, profile: WorkloadSpec, *, fast_clocks: float = 0.0, features: tuple[str, ...] = ()
     ) -> None:
         self.profile = profile
         model = "cas-register" if profile.machine else "v2" if profile.v2 else "etcd"
-        retention = options_for(guests, profile.options).get("auto_compaction_retention", 0.0)
+        retention = options_for(features, profile.options).get("auto_compaction_retention", 0.0)
         self.recorder = Recorder(
-            Header(model=model, seed=seed, fast_clocks=fast_clocks, guests=guests, retention=retention)
+            Header(model=model, seed=seed, fast_clocks=fast_clocks, features=features, retention=retention)
         )
 
     @property
     def options(self) -> Mapping[str, Any]:
         """Fields of ``MemberConfig`` that every member needs for it."""
-        return options_for(self.recorder.header.guests, self.profile.options)
+        return options_for(self.recorder.header.features, self.profile.options)
 
     @property
     def upgrade(self) -> Mapping[str, Any]:
         """Fields that members have otherwise after a rolling restart."""
-        return upgrade_for(self.recorder.header.guests, self.options)
+        return upgrade_for(self.recorder.header.features, self.options)
 
     @property
     def operations(self) -> int:
@@ -159,7 +159,7 @@ class Workload:
         """Be one client until ``setting.stop``, and finish the call that is open then."""
         self.recorder.tries_again = setting.tries_again
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(receive_guests, self.recorder.header.guests, self.recorder, setting)
+            nursery.start_soon(receive_features, self.recorder.header.features, self.recorder, setting)
             await self._own_calls(setting)
 
     async def _own_calls(self, setting: ClientContext) -> None:

@@ -99,7 +99,7 @@ class Client:
         lease: Lease | None = None,
         if_revision: int | None = None,
         held: LockHandle | None = None,
-        repeatable: bool = False,
+        idempotent: bool = False,
     ) -> int:
         """Set a key; the revision at which it was done.
 
@@ -109,7 +109,7 @@ class Client:
             lease: The key goes when this does; None: it stays.
             if_revision: Only if the key was last put at this revision; 0: only if it is not there.
             held: Only as long as this lock, office or job is held.
-            repeatable: Doing it twice comes to the same, so try again when the outcome is unknown. Not with
+            idempotent: Doing it twice comes to the same, so try again when the outcome is unknown. Not with
                 ``if_revision``: the second attempt would find the first one's work, and call it a conflict.
 
         Raises:
@@ -117,11 +117,11 @@ class Client:
         """
         put = Put(encode(key), encode(value), lease.id if lease is not None else 0)
         if if_revision is None and held is None:
-            done = await self._client.put(put.key, put.value, lease=put.lease, repeatable=repeatable)
+            done = await self._client.put(put.key, put.value, lease=put.lease, idempotent=idempotent)
             return done.header.revision
         conditions = [] if if_revision is None else [Compare.mod_revision(put.key, "=", if_revision)]
-        again = repeatable and not conditions
-        revision = await write_if(self._client, conditions, [put], held, repeatable=again)
+        again = idempotent and not conditions
+        revision = await write_if(self._client, conditions, [put], held, idempotent=again)
         if not revision:
             raise Conflict(f"{key!r} is not at revision {if_revision} any more; read it and try again")
         return revision
@@ -153,14 +153,14 @@ class Client:
         return Listing(rows, revision or found.header.revision, found.more)
 
     async def delete(
-        self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, repeatable: bool = False
+        self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, idempotent: bool = False
     ) -> int:
         """Delete a key, or all that begin with ``prefix``; how many there were.
 
-        ``repeatable``: try again when the outcome is unknown; then the number may be too small.
+        ``idempotent``: try again when the outcome is unknown; then the number may be too small.
         """
         (start, end), _ = span_of(key, prefix)
-        return (await self._client.delete(start, range_end=end, repeatable=repeatable)).deleted
+        return (await self._client.delete(start, range_end=end, idempotent=idempotent)).deleted
 
     def watch(
         self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, since: int | None = None

@@ -32,7 +32,7 @@ async def write_if(
     operations: Sequence[Operation],
     held: LockHandle | None,
     *,
-    repeatable: bool = False,
+    idempotent: bool = False,
 ) -> int:
     """Do ``operations`` if all conditions hold; the revision, or 0 when they do not.
 
@@ -41,10 +41,10 @@ async def write_if(
         Rejected: There are more conditions or operations than a member takes (``--max-txn-ops``).
     """
     if held is None:
-        done = await client.txn(conditions, operations, repeatable=repeatable)
+        done = await client.txn(conditions, operations, idempotent=idempotent)
         return done.header.revision if done.succeeded else 0
     done = await client.txn(
-        [*conditions, *held.conditions()], operations, [Get(held.key)], repeatable=repeatable
+        [*conditions, *held.conditions()], operations, [Get(held.key)], idempotent=idempotent
     )
     if done.succeeded:
         return done.header.revision

@@ -77,7 +77,7 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
     clock = client.world.clock
     await client.wait_for_application()
     asked_at = clock.monotonic()
-    granted = await client.lease_grant(ttl, repeatable=True)
+    granted = await client.lease_grant(ttl, idempotent=True)
     until = trusted_until(asked_at, granted.ttl)
     body = trio.CancelScope()
     alive = KeepAlive(client, granted.id, alive_until=until, on_lost=body.cancel)

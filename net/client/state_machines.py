@@ -40,7 +40,7 @@ async def call_machine(
     else:
         raise TypeError(f"need a command or query such as Counter.add, or its name, got {method!r}")
     answer = await client.call(
-        CALL, request, rpc.CallResponse.FromString, repeatable=isinstance(method, Method)
+        CALL, request, rpc.CallResponse.FromString, idempotent=isinstance(method, Method)
     )
     return read(answer.result)
 

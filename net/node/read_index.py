@@ -4,7 +4,7 @@ A reader asks; all who asked before a round starts share its context. When the c
 its readers wait until the state machine has applied the confirmed index, and read. At most two rounds
 are under way, so that under load each round carries many readers. A round that nobody confirms is
 given up after ``RETRY_SECONDS`` and its readers join a new one under a new context: contexts are never
-used twice (bug zoo B16), and a reader is only ever served by a round begun after it asked.
+used twice (bug zoo read-context-reused), and a reader is only ever served by a round begun after it asked.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ _LOOK: Final = SECOND // 10  # how often a member is looked at that is cut off
 #: Which messages each filter withholds.
 _WITHHELD: Final[Mapping[str, frozenset[str]]] = MappingProxyType({
     "no-appends": frozenset({"AppendRequest"}),
-    "no-answers": frozenset({"AppendReply"}),
+    "no-responses": frozenset({"AppendReply"}),
     "no-heartbeats": frozenset({"HeartbeatRequest", "HeartbeatReply"}),
     "no-votes": frozenset({"VoteRequest", "VoteReply", "TimeoutNow"}),
     "no-reads": frozenset({"ReadIndexRequest", "ReadIndexReply"}),

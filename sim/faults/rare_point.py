@@ -50,7 +50,7 @@ class _Trouble:
         self._seen.add(point)
         sim = self._stage.sim
         host = sim.host(self._name)
-        host.count("trouble")
+        host.count("fault-at-rare-point")
         self._faster = self._stage.layers.put(host.disk, "slow_factor", _TIMES, 1)
         sim.engine.after(self._delay, self._break)
         sim.engine.after(_SLOW_SECONDS * SECOND, self._relieve)

@@ -54,7 +54,7 @@ _OPTIONS = (
         help="Voters at the beginning [default: 5, or 3 with --exhaustive].",
     ),
     _option(_ANY, "--minutes", type=click.FloatRange(min=0.0), help="CPU time at most."),
-    _option(_ANY, "--mutation", metavar="NAME", help="Plant a bug, e.g. B4."),
+    _option(_ANY, "--mutation", metavar="NAME", help="Plant a bug, e.g. commit-old-term."),
     _option(
         _ANY,
         "--consequences",

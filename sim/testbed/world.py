@@ -73,7 +73,7 @@ class SimulatedWorld:
         async def test(world):
             with world.crash("n1"):
                 async with tercet.connect() as db:
-                    return await db.put("greeting", "hello", repeatable=True)
+                    return await db.put("greeting", "hello", idempotent=True)
 
         assert tercet.SimulatedWorld(7, members=3).run(test) > 1
 

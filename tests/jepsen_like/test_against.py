@@ -27,7 +27,7 @@ from tercet.jepsen_like.real.runner import RealRun, require_possible, run_agains
 from tercet.jepsen_like.real.shrink import shrink_for_real
 from tercet.jepsen_like.real.world import Members
 from tercet.jepsen_like.testing.local_cluster import LocalCluster
-from tercet.jepsen_like.workloads.features.registry import GUESTS
+from tercet.jepsen_like.workloads.features.registry import FEATURES
 from tercet.net.cli.server.command_line import parse
 from tercet.net.client.rpc import RpcClient
 from tercet.reports.run.report import write_report
@@ -82,17 +82,19 @@ def test_members_are_started_anew_one_after_the_other_and_move(
     assert moved == ["n1", "n2", "n3"]
 
 
-def test_members_get_the_flags_that_guests_need(tmp_path: Path) -> None:
-    """Without theirs nothing would ever be forgotten, which `past` finds wrong."""
+def test_members_get_the_flags_that_features_need(tmp_path: Path) -> None:
+    """Without theirs nothing would ever be forgotten, which `auto-compaction` finds wrong."""
     plan = Plan(
         seed=3, nodes=1, seconds=2.0, schedule=(), against=f"{sys.executable} -m tercet", profile="register",
-        guests=("past",),
+        features=("auto-compaction",),
     )  # fmt: skip
     (outcome,) = run_against([plan], tmp_path)
     assert outcome.verdict == "valid", outcome.reason
 
 
-@pytest.mark.parametrize("fields", [*CONFIGURATIONS, GUESTS["past"].options, GUESTS["tokens"].options])
+@pytest.mark.parametrize(
+    "fields", [*CONFIGURATIONS, FEATURES["auto-compaction"].options, FEATURES["tokens"].options]
+)
 def test_members_take_the_flags_that_they_are_started_anew_with(fields: Mapping[str, Any]) -> None:
     flags = flags_of_fields(fields, (sys.executable, "-m", "tercet"))
     config = parse(flags, {}).config
@@ -110,7 +112,7 @@ def test_no_member_gets_a_flag_by_its_old_name_and_its_new_one(tmp_path: Path) -
     assert drawn == {"compaction-batch-limit"}
 
 
-def test_members_without_a_flag_get_no_guests_that_need_it(
+def test_members_without_a_flag_get_no_features_that_need_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would never forget anything, and that would not be their fault."""
@@ -121,14 +123,16 @@ def test_members_without_a_flag_get_no_guests_that_need_it(
     invited: set[str] = set()
 
     def see(plan: Plan, tell: Any) -> RealRun:
-        invited.update(plan.guests or ())
+        invited.update(plan.features or ())
         return RealRun(calm, record, {})
 
     monkeypatch.setattr(runner, "carry_out_for_real", see)
     assert list(run_against([Plan(seed=seed, against=str(program)) for seed in range(200)], tmp_path))
-    assert "leases" in invited and "past" not in invited
-    with pytest.raises(ValueError, match="--guests past need members with --auto-compaction-retention"):
-        require_possible(Plan(seed=1, against=str(program), guests=("past",)))
+    assert "leases" in invited and "auto-compaction" not in invited
+    with pytest.raises(
+        ValueError, match="--features auto-compaction need members with --auto-compaction-retention"
+    ):
+        require_possible(Plan(seed=1, against=str(program), features=("auto-compaction",)))
 
 
 @pytest.mark.parametrize("command", ["run", "replay"])

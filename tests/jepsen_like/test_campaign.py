@@ -24,7 +24,7 @@ from tercet.jepsen_like.workloads.kv import PROFILES
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule
 
 #: A planted bug that soon shows in a watch; runs that end without a working cluster take 20 times as long.
-PLANTED = "B27"
+PLANTED = "premature-progress"
 
 
 @pytest.mark.parametrize("profile", sorted(PROFILES))
@@ -82,9 +82,9 @@ def test_the_cluster_stands_what_hypothesis_thinks_of(schedule: Schedule) -> Non
 
 
 def test_a_call_that_is_repeated_when_nobody_knows_what_became_of_it_is_two_operations() -> None:
-    faults = (Fault(0, "insist", 6000), Fault(500, "power-cut", 1500, (LEADER,)))
+    faults = (Fault(0, "client-retry", 6000), Fault(500, "power-cut", 1500, (LEADER,)))
     outcome, record = run_plan(
-        Plan(seed=1, profile="append", seconds=6.0, clients=5, schedule=faults, guests=())
+        Plan(seed=1, profile="append", seconds=6.0, clients=5, schedule=faults, features=())
     )
     assert (outcome.verdict, outcome.reason) == ("valid", "")
     asked = [(one.process, one.f, one.key, one.value) for one in record.history.operations]
@@ -99,8 +99,8 @@ def parts_of(plan: Plan) -> int:
 def test_a_planted_bug_is_found_kept_shrunk_replayed_and_reported(tmp_path: Path) -> None:
     invoked = CliRunner().invoke(
         campaign,
-        ["run", "--seeds", "1..60", "--faults", "motifs:slow-ears,compacting", "--seconds", "8", "--workload",
-         "watch", "--mutation", PLANTED, "--first", "--shrink", "0", "--folder", str(tmp_path)],
+        ["run", "--seeds", "1..60", "--faults", "scenarios:slow-watchers,compacting", "--seconds", "8", "--workload",
+         "watch", "--mutation", PLANTED, "--fail-fast", "--shrink", "0", "--folder", str(tmp_path)],
     )  # fmt: skip
     assert invoked.exit_code == 1, invoked.output
     outcome = load_outcomes(tmp_path)[-1]
@@ -179,7 +179,7 @@ def test_who_was_removed_and_hangs_at_its_start_is_no_silent_member(seed: int) -
         Fault(1000, "kill", 100, ("n1",)), Fault(1500, "kill", 100, ("n1",)),
     )  # fmt: skip
     plan = Plan(
-        seed=seed, seconds=4.0, clients=3, profile="watch", guests=(), pause_ms=500, sizes={},
+        seed=seed, seconds=4.0, clients=3, profile="watch", features=(), pause_ms=500, sizes={},
         schedule=schedule,
     )  # fmt: skip
     outcome, _ = run_plan(plan)

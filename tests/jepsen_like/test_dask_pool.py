@@ -114,7 +114,17 @@ def test_who_has_other_code_is_left_out_and_failures_come_home(
 
     own, folder = tmp_path / "greedy.py", tmp_path / "campaign"
     own.write_text(GREEDY)
-    words = ["run", "--on", scheduler, "--seeds", "1..6", "--seconds", "1", "--workload", str(own)]
+    words = [
+        "run",
+        "--dask-scheduler",
+        scheduler,
+        "--seeds",
+        "1..6",
+        "--seconds",
+        "1",
+        "--workload",
+        str(own),
+    ]
     invoked = CliRunner().invoke(
         campaign, [*words, "--faults", "none", "--shrink", "0", "--folder", str(folder)], obj=write_report
     )

@@ -9,12 +9,12 @@ from tercet.sim.faults.catalog import Fault
 
 PLANS: Final = {
     "a start's syncs were begun on a slow disk, and ended long after healing": Plan(
-        seed=19_000_023, nodes=5, seconds=5.0, clients=3, profile="watch", guests=("signed-tokens",),
+        seed=19_000_023, nodes=5, seconds=5.0, clients=3, profile="watch", features=("signed-tokens",),
         sizes={}, pause_ms=1000,
         schedule=(Fault(3537, "slow-disk", 500, ("n4",), 20_000), Fault(3714, "power-cut", 200, ("n4",))),
     ),
-    "a guest watched from what was compacted, and began anew until its time was over": Plan(
-        seed=19_000_042, nodes=5, seconds=8.0, clients=2, profile="mix", guests=("leases", "past"), sizes={},
+    "a feature watched from what was compacted, and began anew until its time was over": Plan(
+        seed=19_000_042, nodes=5, seconds=8.0, clients=2, profile="mix", features=("leases", "auto-compaction"), sizes={},
         pause_ms=2000, schedule=(),
     ),
 }  # fmt: skip

@@ -13,7 +13,7 @@ from tercet.jepsen_like.campaign.line_coverage import find_unvisited
 
 
 def test_a_campaign_names_what_never_ran(tmp_path: Path) -> None:
-    options = "--lines --seeds 1..2 --seconds 1 --workload register --faults none --folder"
+    options = "--coverage --seeds 1..2 --seconds 1 --workload register --faults none --folder"
     invoked = CliRunner().invoke(campaign, ["run", *options.split(), str(tmp_path)])
     assert invoked.exit_code == 0, invoked.output
     assert "no run has entered" in invoked.output

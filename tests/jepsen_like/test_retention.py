@@ -51,7 +51,7 @@ def test_what_is_forgotten_too_early_is_found(f: str) -> None:
     asked = [(1, 3), (4, 8), (5, 9)]
     assert check_forgotten(history(asked, 2.0, told(7))).verdict == "valid"
     found = check_forgotten(history(asked, 2.0, told(8)))
-    assert (found.verdict, found.checker) == ("invalid", "past")
+    assert (found.verdict, found.checker) == ("invalid", "auto-compaction")
 
 
 def test_reads_of_the_past_may_be_refused_once_it_is_old_enough() -> None:

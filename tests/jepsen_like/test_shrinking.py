@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tercet.jepsen_like.campaign.plan import Plan
-from tercet.jepsen_like.campaign.scenarios import MOTIFS, draw_motifs
+from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios
 from tercet.jepsen_like.campaign.shrink import shrink_plan
 from tercet.jepsen_like.strategies import schedules
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule
@@ -77,16 +77,16 @@ def test_drawn_schedules_are_within_the_catalogue(schedule: Schedule) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_motifs_suit_the_smallest_clusters(size: int) -> None:
-    for name, motif in MOTIFS.items():
+def test_scenarios_suit_the_smallest_clusters(size: int) -> None:
+    for name, scenario in SCENARIOS.items():
         for seed in range(20):
-            assert all(fault.at >= 100 for fault in motif(random.Random(seed), NODES[:size], 100)), name
+            assert all(fault.at >= 100 for fault in scenario(random.Random(seed), NODES[:size], 100)), name
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_motifs_are_within_the_catalogue_and_a_function_of_their_seed(seed: int) -> None:
-    schedule = draw_motifs(seed, NODES, 15.0)
-    assert schedule == draw_motifs(seed, NODES, 15.0)
+def test_scenarios_are_within_the_catalogue_and_a_function_of_their_seed(seed: int) -> None:
+    schedule = draw_scenarios(seed, NODES, 15.0)
+    assert schedule == draw_scenarios(seed, NODES, 15.0)
     assert schedule and list(schedule) == sorted(schedule)
     assert all(fault.kind in KINDS and not KINDS[fault.kind].destructive for fault in schedule)
     assert all(0 <= fault.at < 15_000 for fault in schedule)

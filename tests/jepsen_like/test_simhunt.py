@@ -7,7 +7,7 @@ import pytest
 from tercet.jepsen_like.campaign.plan import Plan
 from tercet.jepsen_like.campaign.pool import Pool
 from tercet.jepsen_like.campaign.runner import run_campaign
-from tercet.jepsen_like.campaign.scenarios import MOTIFS, draw_motifs, motifs_named
+from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, scenarios_named
 from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.simulator_search import AIMS, hunt_simulated
@@ -39,25 +39,25 @@ def test_a_run_that_ends_its_process_is_reported_and_the_next_one_is_done(tmp_pa
 
 
 def test_a_hunt_that_finds_nothing_says_so() -> None:
-    catch = hunt_simulated("B4", seeds=1, seconds=1.0)
+    catch = hunt_simulated("commit-old-term", seeds=1, seconds=1.0)
     assert not catch.found
     assert catch.seeds_tried == 1
 
 
-def test_every_aim_names_a_bug_and_motifs_that_exist() -> None:
+def test_every_aim_names_a_bug_and_scenarios_that_exist() -> None:
     for name, aim in AIMS.items():
         assert name in MUTATIONS
-        assert motifs_named(aim.motifs)
+        assert scenarios_named(aim.scenarios)
         assert not aim.profile or aim.profile in PROFILES
-    assert motifs_named("motifs") == tuple(MOTIFS)
-    with pytest.raises(ValueError, match="no motif is called 'x'"):
-        motifs_named("motifs:x")
+    assert scenarios_named("scenarios") == tuple(SCENARIOS)
+    with pytest.raises(ValueError, match="no scenario is called 'x'"):
+        scenarios_named("scenarios:x")
 
 
-def test_a_named_motif_is_the_only_one_drawn() -> None:
+def test_a_named_scenario_is_the_only_one_drawn() -> None:
     kinds = {
         fault.kind
         for seed in range(20)
-        for fault in draw_motifs(seed, ("n1", "n2", "n3"), 10.0, ("deposed",))
+        for fault in draw_scenarios(seed, ("n1", "n2", "n3"), 10.0, ("deposed",))
     }
     assert kinds == {"isolate-leader"}

@@ -6,7 +6,7 @@ import random
 
 from tercet.jepsen_like.campaign.guided import GENERATION, GuidedSearch
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, written_out
-from tercet.jepsen_like.campaign.scenarios import MOTIFS
+from tercet.jepsen_like.campaign.scenarios import SCENARIOS
 from tercet.sim.faults.catalog import kinds_named
 
 RARE = "keeper.install.renamed"
@@ -51,12 +51,12 @@ def test_plans_are_pulled_to_what_is_rare_whatever_ends_first() -> None:
     falls = [fault.kind for plan in later for fault in plan.schedule or () if RARE in fault.kind]
     assert len(falls) > 5, "and the power goes there"
     assert all(written_out(plan) == plan for plan in later), "a plan says all"
-    watched = [plan for plan in later if "permissions" in (plan.guests or ())]
+    watched = [plan for plan in later if "permissions" in (plan.features or ())]
     assert watched and all("auth" in [fault.kind for fault in plan.schedule or ()] for plan in watched)
 
 
-def test_seeds_in_a_row_bring_every_kind_of_fault_and_every_motif() -> None:
+def test_seeds_in_a_row_bring_every_kind_of_fault_and_every_scenario() -> None:
     plans = [written_out(Plan(seed=seed)) for seed in range(900, 900 + len(kinds_named("all")))]
     seen = {fault.kind.partition(":")[0] for plan in plans for fault in plan.schedule or ()}
     assert set(kinds_named("all")) <= seen
-    assert len(MOTIFS) <= len(plans) // 2
+    assert len(SCENARIOS) <= len(plans) // 2

@@ -67,10 +67,14 @@ def test_a_run_under_faults_is_valid(seed: int) -> None:
 
 @pytest.mark.parametrize(
     ("mutation", "checker", "plan"),
-    [("V1", "v2", {"clients": 5, "pause_ms": 100, "schedule": ()}), ("V2", "members", {})],
+    [
+        ("v2-refresh-keeps-deadline", "v2", {"clients": 5, "pause_ms": 100, "schedule": ()}),
+        ("v2-events-not-persisted", "members", {}),
+    ],
 )
 def test_planted_bugs_of_api_2_are_found_soon(mutation: str, checker: str, plan: dict[str, Any]) -> None:
-    """Two of three runs show V1, where clients are busy, every one V2."""
+    """Two of three runs show v2-refresh-keeps-deadline, where clients are busy, every one
+    v2-events-not-persisted."""
     plans = (Plan(seed=seed, profile="v2", mutation=mutation, **plan) for seed in range(1, 31))
     outcomes = (run_plan(plan)[0] for plan in plans)
     assert next(outcome.checker for outcome in outcomes if outcome.verdict == "invalid") == checker

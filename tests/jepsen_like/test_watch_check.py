@@ -196,7 +196,7 @@ def test_a_watch_tells_what_a_lost_answer_did() -> None:
 
 @pytest.mark.parametrize(("created", "verdict"), [(3, "valid"), (4, "invalid")])
 def test_a_watch_tells_since_when_a_key_is_there(created: int, verdict: str) -> None:
-    """Revisions 2 and 3 were made by two puts without an answer, or by guests."""
+    """Revisions 2 and 3 were made by two puts without an answer, or by features."""
     history = History(
         (
             Operation(1, "put", 1, None, "info", key="a", value="1"),
@@ -211,7 +211,7 @@ def test_a_watch_tells_since_when_a_key_is_there(created: int, verdict: str) -> 
                 batches=(WatchBatch(13, 4, (WatchEvent("put", Kv("a", "3", created, 4, 2)),)),),
             ),
         ),
-        Header(guests=("leases",)),
+        Header(features=("leases",)),
     )  # fmt: skip
     found = check_history(history)
     assert found.verdict == verdict, found.reason

@@ -488,7 +488,7 @@ def test_a_new_member_gets_a_snapshot_when_the_beginning_of_the_log_is_gone() ->
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_no_write_is_lost_while_members_come_go_crash_and_hand_over_at_random(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
-        draw = stream(seed, "come-and-go")
+        draw = stream(seed, "membership-churn")
         present = list(cluster.names)
         done: list[int] = []
 

@@ -26,7 +26,13 @@ from .browser import PROGRAM, Browser
 
 #: Members that tell a watch of progress before what came before it.
 PLANS = [
-    Plan(seed=seed, seconds=8.0, faults="motifs:slow-ears,compacting", profile="watch", mutation="B27")
+    Plan(
+        seed=seed,
+        seconds=8.0,
+        faults="scenarios:slow-watchers,compacting",
+        profile="watch",
+        mutation="premature-progress",
+    )
     for seed in range(1, 11)
 ]
 

@@ -1,8 +1,9 @@
 """The shortest run to a wrong majority in a joint configuration, found by exhaustive search, in the player.
 
-Planted is B10: a joint configuration decides by a majority of all its voters. Two voters of three are to go;
-they elect one of themselves although the one that stays, a majority of the new configuration by itself, has
-long gone on. The search of the whole scope takes a quarter of a minute, so its run is kept here as data.
+Planted is joint-single-majority: a joint configuration decides by a majority of all its voters. Two voters
+of three are to go; they elect one of themselves although the one that stays, a majority of the new
+configuration by itself, has long gone on. The search of the whole scope takes a quarter of a minute, so its
+run is kept here as data.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ RUN = (  # msgpack of the moves; ``tercet sim explore`` with the options in ``CO
     "AQIBkZQBA8QFk5AAxAABAgAAAMKWAAGbq0FwcGVuZFJlcGx5AgEBwwMAAACgAAAAwpYBAsAAAMKWAAOaq1ZvdGVSZXF1ZXN0AgMCAwHC"
     "wgIBAADClgACmalWb3RlUmVwbHkDAgLDwqAAAAAAwg=="
 )
-BUG = MUTATIONS["B10"]
+BUG = MUTATIONS["joint-single-majority"]
 COMMAND = (
     "tercet sim explore --exhaustive --nodes 3 --terms 2 --entries 1 --change 'remove 2, remove 3' "
-    "--mutation B10"
+    "--mutation joint-single-majority"
 )
 
 

@@ -1,4 +1,5 @@
-"""Authentication in whole simulated clusters: members that lag while it is turned on (bug zoo B25)."""
+"""Authentication in whole simulated clusters: members that lag while it is turned on (bug zoo
+auth-off-after-restart)."""
 
 from __future__ import annotations
 

@@ -28,7 +28,12 @@ from tercet.sim.model.exhaustive.search import Search
 from tercet.sim.model.exhaustive.symmetry import rename
 from tercet.sim.model.exhaustive.visited_set import Digests
 
-LARGE = ("B6", "B9", "B11", "B16")  # 87,000 to 1,100,000 states: ``tercet campaign zoo --exhaustive``
+LARGE = (
+    "ack-whole-log",
+    "overlapping-conf-change",
+    "campaign-with-unapplied-conf",
+    "read-context-reused",
+)  # 87,000 to 1,100,000 states: ``tercet campaign zoo --exhaustive``
 WITH_SCOPE = [name for name, one in MUTATIONS.items() if one.scope is not None and name not in LARGE]
 command = explore_command(lambda name: resolve_mutation(name).apply())
 
@@ -60,7 +65,7 @@ def test_a_search_is_the_same_every_time() -> None:
 
 def test_symmetry_leaves_out_states_but_loses_no_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     scope = Scope(terms=1, entries=0)
-    with MUTATIONS["B1"].apply():
+    with MUTATIONS["double-vote"].apply():
         finding = Search(scope).run()
         monkeypatch.setattr(interning, "permutations", lambda nodes: [tuple(nodes)])
         everything = Search(scope).run()
@@ -133,9 +138,9 @@ def test_digests_are_a_set_that_grows() -> None:
 def test_a_scope_tells_the_command_that_searches_it() -> None:
     scope = Scope(nodes=3, joining=1, terms=2, entries=1, crashes=1, slow_writes=1, batch=1, lasting=False,
                   strict=False, pre_vote=True, changes=(((1, 2), (0, 4)), ((1, 3),)))  # fmt: skip
-    words = shlex.split(command_of(scope, "B1"))
+    words = shlex.split(command_of(scope, "double-vote"))
     assert words[:4] == ["tercet", "sim", "explore", "--exhaustive"]
-    assert words[-2:] == ["--mutation", "B1"]
+    assert words[-2:] == ["--mutation", "double-vote"]
     context = command.make_context("explore", words[3:])
     assert _scope(context.params) == scope
 
@@ -163,7 +168,7 @@ def test_a_planted_bug_within_a_small_scope_is_found_and_replays(name: str) -> N
 
 def test_no_shorter_run_shows_two_leaders() -> None:
     """Two candidates need two timeouts, and one voter who hears both and is heard by both."""
-    with MUTATIONS["B1"].apply():
+    with MUTATIONS["double-vote"].apply():
         finding = Search(Scope(terms=1, entries=0)).run()
     assert len(finding.labels) == 6
 
@@ -233,14 +238,14 @@ def test_changes_are_written_in_words() -> None:
 
 def test_the_command_writes_a_trace_that_the_shipped_core_refutes(tmp_path: Path) -> None:
     path = tmp_path / "b1.trace"
-    words = ["--exhaustive", "--mutation", "B1", "--terms", "1", "--entries", "0", "--json"]
+    words = ["--exhaustive", "--mutation", "double-vote", "--terms", "1", "--entries", "0", "--json"]
     result = CliRunner().invoke(command, [*words, "--trace", str(path)])
     assert result.exit_code == 1
     row = json.loads(result.stdout)
     assert row["verdict"] == "invalid" and row["violation"].startswith("election safety")
     assert len(row["trace"]) == 6 and row["states"] > 10
     assert verify(read_trace(path.read_bytes()).records).verdict == "invalid"
-    with MUTATIONS["B1"].apply():
+    with MUTATIONS["double-vote"].apply():
         assert verify(read_trace(path.read_bytes()).records).verdict == "valid"
 
 

@@ -290,7 +290,7 @@ def test_shrinking_needs_a_failure() -> None:
 
 
 def test_a_shrunk_schedule_needs_each_of_its_deviations() -> None:
-    with MUTATIONS["B8"].apply():
+    with MUTATIONS["commit-beyond-append"].apply():
         failure = explore(schedules=50).failure
         assert failure is not None
         short = shrink(failure).schedule
@@ -306,7 +306,7 @@ def plant(name: str) -> AbstractContextManager[None]:
 
 def test_the_command_finds_shrinks_and_says_how_to_see_it_again() -> None:
     command = explore_command(plant)
-    result = CliRunner().invoke(command, ["--mutation", "B1", "--seed", "0", "--json"])
+    result = CliRunner().invoke(command, ["--mutation", "double-vote", "--seed", "0", "--json"])
     assert result.exit_code == 1
     row = json.loads(result.stdout)
     assert row["verdict"] == "invalid" and row["violation"].startswith("election safety")
@@ -332,7 +332,7 @@ def test_a_traced_run_verifies_through_the_core_and_a_bug_in_it_shows(tmp_path: 
     assert verify(trace.records).verdict == "valid"
     assert any(isinstance(record, Note) and record.kind == "client" for record in trace.records)
     path = tmp_path / "b8.trace"
-    arguments = ["--mutation", "B8", "--seed", "0", "--json", "--trace", str(path)]
+    arguments = ["--mutation", "commit-beyond-append", "--seed", "0", "--json", "--trace", str(path)]
     assert CliRunner().invoke(explore_command(plant), arguments).exit_code == 1
     assert verify(read_trace(path.read_bytes()).records).verdict == "invalid"
 
@@ -366,7 +366,7 @@ def test_entries_that_replace_others_are_durable_before_they_are_acknowledged() 
 
 
 def test_every_process_has_the_planted_bug_and_the_first_failure_is_told() -> None:
-    with resolve_mutation("B3").apply():
+    with resolve_mutation("vote-ignores-last-term").apply():
         alone = explore(first_seed=5, schedules=300).failure
         found = explore_in_processes(2, first_seed=5, schedules=300).failure
     assert alone is not None and found is not None

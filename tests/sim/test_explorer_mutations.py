@@ -17,13 +17,13 @@ from tercet.sim.model.random.search import explore
 #: Where to begin with bugs that only rare schedules show, so that nobody waits for long. After a change of
 #: the core they may be found later than that; ``tercet campaign zoo --starts 5`` begins elsewhere, too.
 NEAR: Final[Mapping[str, int]] = {
-    "B4": 1000,
-    "B11": 500,
-    "B12": 550,
-    "B13": 6100,
-    "B14": 60,
-    "B18": 650,
-    "B30": 820,
+    "commit-old-term": 1000,
+    "campaign-with-unapplied-conf": 500,
+    "outgoing-voter-no-campaign": 550,
+    "ack-from-old-session": 6100,
+    "heartbeat-commit-unchecked": 60,
+    "leader-lease-too-long": 650,
+    "overlapping-snapshots": 820,
 }
 
 
@@ -48,7 +48,7 @@ def test_a_slow_but_right_leader_is_not_accused() -> None:
 
 def test_a_mutation_is_gone_after_its_block_even_after_an_error() -> None:
     before = election.may_vote
-    with pytest.raises(RuntimeError), MUTATIONS["B1"].apply():
+    with pytest.raises(RuntimeError), MUTATIONS["double-vote"].apply():
         assert election.may_vote is not before
         raise RuntimeError
     assert election.may_vote is before

@@ -263,7 +263,7 @@ def test_a_strobe_moves_the_clock_to_and_fro_and_leaves_it_right() -> None:
 
 @pytest.mark.parametrize(
     "kind",
-    ["loss", "bandwidth", "chunks", "slow-cpu", "slow-disk", "clock-rate", "disk-full", "disk-errors",
+    ["loss", "bandwidth", "tcp-split", "slow-cpu", "slow-disk", "clock-rate", "disk-full", "disk-errors",
      "lying-disk"],
 )  # fmt: skip
 def test_the_first_of_two_overlapping_faults_to_end_leaves_the_other_on(kind: str) -> None:
@@ -271,7 +271,7 @@ def test_the_first_of_two_overlapping_faults_to_end_leaves_the_other_on(kind: st
     one, other = Fault(0, kind, 300, targets, 5), Fault(100, kind, 10_000, targets, 9)
     both = play((one, other), 0.1)[2]
     alone = play((msgspec.structs.replace(other, at=0),), 0.1)[2]
-    index = {"loss": 2, "bandwidth": 4, "chunks": 5}.get(kind)
+    index = {"loss": 2, "bandwidth": 4, "tcp-split": 5}.get(kind)
     if index is not None:
         assert both.values["n1>n2"][index] == alone.values["n1>n2"][index] != 0  # type: ignore[index]
     else:
@@ -286,7 +286,7 @@ def test_the_first_of_two_overlapping_faults_to_end_leaves_the_other_on(kind: st
 
 
 @pytest.mark.parametrize(
-    ("kind", "point"), [("late-word", "wal.append.after"), ("late-answer", "loop.applied")]
+    ("kind", "point"), [("stall-after-fsync", "wal.append.after"), ("stall-after-apply", "loop.applied")]
 )
 def test_a_program_that_goes_on_without_waiting_soon_serves_again(kind: str, point: str) -> None:
     """It comes by the point hundreds of times in one moment of true time, in which no fault can end."""

@@ -164,7 +164,7 @@ def test_a_blocking_disk_call_on_the_event_loop_fails_the_run(monkeypatch: pytes
 
 
 def test_a_member_alone_may_not_count_what_is_not_synced() -> None:
-    with resolve_mutation("B22").apply():
+    with resolve_mutation("single-node-skips-fsync").apply():
         result, _ = load.run(4, schedule=(), nodes=1, seconds=1.0)
     assert "its core was told that entry" in result.problems[0]
 

@@ -120,7 +120,7 @@ class _Harness:
         return self.verdict, "because"
 
     def mutation(self, name: str) -> AbstractContextManager[None]:
-        if name != "B4":
+        if name != "commit-old-term":
             raise ValueError(f"no mutation {name}")
         return nullcontext()
 
@@ -141,7 +141,7 @@ def test_a_schedule_that_was_drawn_is_written_and_played_again(tmp_path: Path) -
 
 
 def test_the_command_prints_one_object_a_seed() -> None:
-    found = _invoke("--seeds", "1..2", "--faults", "none", "--json", "--mutation", "B4")
+    found = _invoke("--seeds", "1..2", "--faults", "none", "--json", "--mutation", "commit-old-term")
     assert found.exit_code == 0, found.output
     rows = [msgspec.json.decode(line) for line in found.stdout.splitlines()]
     assert [row["seed"] for row in rows] == [1, 2]

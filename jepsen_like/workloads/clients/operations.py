@@ -51,7 +51,7 @@ async def perform(client: net.RpcClient, asked: Operation) -> Response:
 async def _get(client: net.RpcClient, asked: Operation, view: View) -> net.GetResult:
     if view.min_mod or view.max_mod or view.min_create or view.max_create:
         message = _range(asked, view, serializable=asked.serializable).request()
-        answer = await client.call(_RANGE, message, rpc.RangeResponse.FromString, repeatable=True)
+        answer = await client.call(_RANGE, message, rpc.RangeResponse.FromString, idempotent=True)
         return read_get(answer)
     return await client.get(
         asked.key.encode(),

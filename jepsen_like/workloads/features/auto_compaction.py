@@ -28,22 +28,22 @@ _LONGEST_SECONDS: Final = 25.0  # then real clients are soon cut off
 _POLL_SECONDS: Final = 0.2
 
 
-async def play_past(guest: FeatureClient) -> None:
+async def play_past(feature: FeatureClient) -> None:
     """One scene."""
-    scene = _Scene(guest)
+    scene = _Scene(feature)
     await scene.put()
     steps = (scene.put, scene.put, scene.delete, scene.look_back, scene.look_back, scene.keys.watch_again)
-    for _ in range(guest.draw.randrange(*_STEPS)):
-        if not guest.setting.stop.is_set():
-            await guest.clock.sleep(guest.draw.randrange(_PAUSE_MS) / 1000)
-        await guest.draw.choice(steps)()
-    guest.later = scene.finish
+    for _ in range(feature.draw.randrange(*_STEPS)):
+        if not feature.setting.stop.is_set():
+            await feature.clock.sleep(feature.draw.randrange(_PAUSE_MS) / 1000)
+        await feature.draw.choice(steps)()
+    feature.later = scene.finish
 
 
 class _Scene:
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw, self.client = guest, guest.draw, guest.client
-        self.keys = KvModel(guest, guest.name())
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw, self.client = feature, feature.draw, feature.client
+        self.keys = KvModel(feature, feature.name())
         self.serial = 0
         self.gone = 0  # the highest revision that was refused
 
@@ -51,21 +51,21 @@ class _Scene:
         """All is as it was left; and once nothing is broken any more, its beginning is forgotten."""
         await self.keys.look()
         await self.keys.watch_again()
-        if self.guest.last:
+        if self.feature.last:
             await self.outlive()
 
     async def put(self) -> None:
         """Change one key."""
         self.serial += 1
         key, value = self.keys.key(self.draw.choice(_NAMES)), b"%d" % self.serial
-        done = await self.guest.ask("put", partial(self.client.put, key, value), key=key.decode())
+        done = await self.feature.ask("put", partial(self.client.put, key, value), key=key.decode())
         self.keys.put(key, value, 0, done.header.revision)
 
     async def delete(self) -> None:
         """Delete one key, if it is there."""
         key = self.keys.key(self.draw.choice(_NAMES))
-        done = await self.guest.ask("delete", partial(self.client.delete, key), key=key.decode())
-        self.guest.same("how many were deleted", done.deleted, int(key in self.keys.rows))
+        done = await self.feature.ask("delete", partial(self.client.delete, key), key=key.decode())
+        self.feature.same("how many were deleted", done.deleted, int(key in self.keys.rows))
         if done.deleted:
             self.keys.delete([key], done.header.revision)
 
@@ -75,22 +75,22 @@ class _Scene:
 
     async def outlive(self) -> None:
         """Wait until the first revision is forgotten, which takes new ones."""
-        patience = min(_PATIENCE_SECONDS * self.guest.patience, _LONGEST_SECONDS)
-        with self.guest.clock.timeout(patience):
+        patience = min(_PATIENCE_SECONDS * self.feature.patience, _LONGEST_SECONDS)
+        with self.feature.clock.timeout(patience):
             while await self._is_there(self.keys.revisions[0]):
                 await self.put()
-                await self.guest.clock.sleep(_POLL_SECONDS)
+                await self.feature.clock.sleep(_POLL_SECONDS)
             return
         raise Anomaly(f"revision {self.keys.revisions[0]} is never forgotten, though all is healed")
 
     async def _is_there(self, revision: int) -> bool:
         """False when it is compacted; then all before it is, too."""
         get = partial(self.client.get, self.keys.prefix, range_end=self.keys.end, revision=revision)
-        found = await self.guest.answer("get", get, value=revision)
+        found = await self.feature.answer("get", get, value=revision)
         if isinstance(found, RpcError):
-            self.guest.same(f"the refusal of revision {revision}", found, rpc_errors.COMPACTED)
+            self.feature.same(f"the refusal of revision {revision}", found, rpc_errors.COMPACTED)
             self.gone = max(self.gone, revision)
             return False
-        self.guest.must(revision > self.gone, f"revision {revision} is there, {self.gone} was compacted")
-        self.guest.same(f"the keys at revision {revision}", found.kvs, self.keys.at(revision))
+        self.feature.must(revision > self.gone, f"revision {revision} is there, {self.gone} was compacted")
+        self.feature.same(f"the keys at revision {revision}", found.kvs, self.keys.at(revision))
         return True

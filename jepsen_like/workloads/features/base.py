@@ -1,12 +1,12 @@
-"""A guest: a client that uses one part of the product, below names of its own, and knows every answer.
+"""A feature: a client that uses one part of the product, below names of its own, and knows every answer.
 
 What it does is a *scene*: a function that draws calls, keeps a plain model of what they must have done, and
 compares each answer with it as a whole. Nobody else touches its names, so nothing has to be searched. An
 unknown outcome ends a scene; the next one begins with new names. What a scene has left behind is looked at
 when the next one begins (``later``): members may have crashed, or got a snapshot, by then. After healing one
-more scene has to come to its end, so that every guest has judged something.
+more scene has to come to its end, so that every feature has judged something.
 
-A guest's calls are in the history as ``kind.call``; what cannot be is the ``error`` of an answered one.
+A feature's calls are in the history as ``kind.call``; what cannot be is the ``error`` of an answered one.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Anomaly(Exception):
 
 
 class FeatureClient:
-    """One guest on one client's machine.
+    """One feature on one client's machine.
 
     Args:
         kind: its name in histories.
@@ -74,7 +74,7 @@ class FeatureClient:
 
     def __init__(self, kind: str, recorder: Recorder, setting: ClientContext, client: RpcClient) -> None:
         self.kind, self.recorder, self.setting, self.client = kind, recorder, setting, client
-        self.draw = setting.world.rng.stream(f"guests/{kind}")
+        self.draw = setting.world.rng.stream(f"features/{kind}")
         self.clock = setting.world.clock
         self.judged = 0
         self.patience = setting.patience
@@ -142,7 +142,7 @@ class FeatureClient:
         value: str | int | None = None,
         client: RpcClient | None = None,
     ) -> T | RpcError:
-        """Make a call; its answer, or why it was refused. ``client``: whose it is, if not the guest's own.
+        """Make a call; its answer, or why it was refused. ``client``: whose it is, if not the feature's own.
 
         Raises:
             Doubt: neither is known, or the refusal says nothing about the call.
@@ -266,10 +266,10 @@ class FeatureClient:
 Scene: TypeAlias = Callable[[FeatureClient], Awaitable[None]]
 
 
-async def be_guest(
+async def be_feature(
     kind: str, scene: Scene, pause_ms: int, recorder: Recorder, setting: ClientContext
 ) -> None:
-    """Be one guest until ``setting.stop``, and a few seconds longer."""
+    """Be one feature until ``setting.stop``, and a few seconds longer."""
     async with setting.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
         await FeatureClient(kind, recorder, setting, client).visit(scene, pause_ms)
 

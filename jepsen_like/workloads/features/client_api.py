@@ -47,34 +47,34 @@ class _Row(msgspec.Struct):
     lease: int = 0
 
 
-async def play_library(guest: FeatureClient) -> None:
+async def play_library(feature: FeatureClient) -> None:
     """One scene."""
-    client = guest.setting.client(request_timeout=2.0, login=LOGIN)
+    client = feature.setting.client(request_timeout=2.0, login=LOGIN)
     async with Client(client) as db:
-        scene = _Scene(guest, client, db)
+        scene = _Scene(feature, client, db)
         steps = (
             scene.put, scene.put, scene.put_if, scene.look, scene.list_some, scene.delete, scene.txn,
             scene.txn, scene.transaction, scene.transaction, scene.twins, scene.sum_up,
             scene.hold_lease, scene.view,
         )  # fmt: skip
         await scene.put()
-        for _ in range(guest.draw.randrange(*_STEPS)):
-            await guest.draw.choice(steps)()
+        for _ in range(feature.draw.randrange(*_STEPS)):
+            await feature.draw.choice(steps)()
         await scene.list_all()
         await scene.watch_again()
 
 
 class _Scene:
-    def __init__(self, guest: FeatureClient, client: RpcClient, db: Client) -> None:
-        self.guest, self.draw, self.client, self.db = guest, guest.draw, client, db
-        self.prefix = f"{guest.name()}/"
+    def __init__(self, feature: FeatureClient, client: RpcClient, db: Client) -> None:
+        self.feature, self.draw, self.client, self.db = feature, feature.draw, client, db
+        self.prefix = f"{feature.name()}/"
         self.rows: dict[str, _Row] = {}
         self.told: list[tuple[str, str | None, bool]] = []  # key, value, whether it was new: as watches tell
         self.first = 0  # the revision of the first change
         self.serial = 0
 
     async def _ask(self, f: str, call: Callable[[], Awaitable[T]], key: str = "") -> T:
-        answer = await self.guest.answer(f, call, key=ascii(key), client=self.client)
+        answer = await self.feature.answer(f, call, key=ascii(key), client=self.client)
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -106,11 +106,11 @@ class _Scene:
     def _same(self, what: str, found: KeyValue[str] | None, row: _Row | None) -> None:
         """A key is as it should be; revisions that nobody has told are learnt."""
         if found is None or row is None:
-            self.guest.same(what, found, row)
+            self.feature.same(what, found, row)
             return
         row.created, row.modified = row.created or found.create_revision, row.modified or found.mod_revision
         shown = _Row(found.value, found.create_revision, found.mod_revision, found.version, found.lease)
-        self.guest.same(what, shown, row)
+        self.feature.same(what, shown, row)
 
     # -- keys -------------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class _Scene:
         if row and not at:
             return
         revision = await self._ask("put-if", put, key)
-        self.guest.same(f"whether {key!r} was put", revision > 0, right)
+        self.feature.same(f"whether {key!r} was put", revision > 0, right)
         if revision:
             self._set(key, value, revision)
 
@@ -146,7 +146,7 @@ class _Scene:
         data = key.encode("utf-8", "surrogateescape")
         found = await self._ask("get", partial(self.db.get, data), key)
         row = self.rows.get(key)
-        self.guest.same(f"the bytes of {key!r}", found, row.value.encode() if row else None)
+        self.feature.same(f"the bytes of {key!r}", found, row.value.encode() if row else None)
 
     async def list_all(self) -> None:
         """All keys, and no others."""
@@ -160,8 +160,8 @@ class _Scene:
         found = await self._ask("list", partial(self.db.range, prefix=prefix, limit=limit), prefix)
         wanted = sorted(key for key in self.rows if key.startswith(prefix))
         shown = wanted[:limit] if limit else wanted
-        self.guest.same(f"what begins with {prefix!r}", [row.key for row in found], shown)
-        self.guest.same("whether there is more", found.more, len(shown) < len(wanted))
+        self.feature.same(f"what begins with {prefix!r}", [row.key for row in found], shown)
+        self.feature.same("whether there is more", found.more, len(shown) < len(wanted))
         for row in found:
             self._same(f"{row.key!r}", row, self.rows[row.key])
 
@@ -171,7 +171,9 @@ class _Scene:
         together = self.draw.random() < 0.4
         call = partial(self.db.delete, prefix=key) if together else partial(self.db.delete, key)
         gone = sorted(one for one in self.rows if (one.startswith(key) if together else one == key))
-        self.guest.same(f"how many of {key!r} were deleted", await self._ask("delete", call, key), len(gone))
+        self.feature.same(
+            f"how many of {key!r} were deleted", await self._ask("delete", call, key), len(gone)
+        )
         for one in gone:
             self._drop(one)
 
@@ -202,15 +204,15 @@ class _Scene:
         call = partial(self.db.txn, when=[one for one, _ in conditions], then=then, otherwise=otherwise)
         done = await self._ask("txn", call, a)
         holds = all(known for _, known in conditions)
-        self.guest.same(f"whether {conditions} hold", bool(done), holds)
+        self.feature.same(f"whether {conditions} hold", bool(done), holds)
         results: Sequence[Any] = done.results
         if holds:
             self._set(a, value, done.revision)
             self._same(f"{a!r}", results[1], self.rows[a])
-            self.guest.same("the results", (results[0], results[2]), (None, self._drop(b)))
+            self.feature.same("the results", (results[0], results[2]), (None, self._drop(b)))
         else:
             self._same(f"{b!r}", results[0], self.rows.get(b))
-            self.guest.same("how many were deleted", results[1], self._drop(a))
+            self.feature.same("how many were deleted", results[1], self._drop(a))
 
     async def transaction(self) -> None:
         """Move what is in one key to another, with a look at both."""
@@ -226,23 +228,23 @@ class _Scene:
         before = [row.value if row else None for row in map(self.rows.get, (source, target))]
         seen = await self._ask("transaction", partial(self.db.transaction, move), source)
         moved = before[0] or value
-        self.guest.same("what a transaction reads", seen, [*before, None, moved])
+        self.feature.same("what a transaction reads", seen, [*before, None, moved])
         self._set(target, moved)
         self._drop(source)
         await self.list_all()
 
     async def twins(self) -> None:
         """Two keys that are always changed together are never seen apart, by whoever changes them, too."""
-        prefix = f"{self.guest.name()}/"
+        prefix = f"{self.feature.name()}/"
         a, b = f"{prefix}a", f"{prefix}b"
 
         async def seen(txn: Transaction) -> int:
             first = await txn.get(a)
-            await self.guest.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
+            await self.feature.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
             second = await txn.get(b)
-            self.guest.same(f"{b!r}, read after {a!r} in one transaction", second, first)
+            self.feature.same(f"{b!r}, read after {a!r} in one transaction", second, first)
             rows = [row.value for row in await txn.range(prefix=prefix)]
-            self.guest.same("both, read together after that", rows, [first, first] if first else [])
+            self.feature.same("both, read together after that", rows, [first, first] if first else [])
             return int(first or "0")
 
         async def add(txn: Transaction) -> int:
@@ -256,12 +258,12 @@ class _Scene:
                 counts.append(await self._ask("twins", partial(self._carry_out, function), prefix))
 
         counts: list[int] = []
-        await self.guest.together(partial(repeat, add), partial(repeat, add), partial(repeat, seen))
-        self.guest.same("the highest count of the twins", max(counts), 2 * _TWINS_TURNS)
+        await self.feature.together(partial(repeat, add), partial(repeat, add), partial(repeat, seen))
+        self.feature.same("the highest count of the twins", max(counts), 2 * _TWINS_TURNS)
 
     async def sum_up(self) -> None:
         """What a transaction writes of a range is what was there at its commit, however that changes."""
-        prefix, total = f"{self.guest.name()}/", f"{self.guest.name()}-total"
+        prefix, total = f"{self.feature.name()}/", f"{self.feature.name()}-total"
         keys = [f"{prefix}{name}" for name in "abc"]
 
         async def write_all(txn: Transaction) -> int:
@@ -269,7 +271,7 @@ class _Scene:
                 seen = {row.key: row.value for row in await txn.range(prefix=prefix)}
             else:
                 seen = {key: value for key in keys if (value := await txn.get(key)) is not None}
-            await self.guest.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
+            await self.feature.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
             txn.put(total, repr(seen))
             return len(seen)
 
@@ -280,7 +282,7 @@ class _Scene:
                     await self._ask("drop", partial(self.db.delete, key), key)
                 if self.draw.random() < 0.7:
                     await self._ask("add", partial(self.db.put, key, self._value()), key)
-                await self.guest.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
+                await self.feature.clock.sleep(self.draw.randrange(_TWINS_APART_MS) / 1000)
 
         async def judge() -> None:
             for _ in range(_TWINS_TURNS):
@@ -289,13 +291,13 @@ class _Scene:
                 assert written is not None
                 read = partial(self.client.get, prefix.encode(), range_end=prefix_end(prefix.encode()),
                                revision=written.mod_revision)  # fmt: skip
-                there = await self.guest.answer("list", read, key=prefix, client=self.client)
+                there = await self.feature.answer("list", read, key=prefix, client=self.client)
                 if isinstance(there, RpcError):
                     raise Indeterminate("its revision was compacted")
                 seen = {row.key.decode(): row.value.decode() for row in there.kvs}
-                self.guest.same("what a transaction wrote of a range", written.value, repr(seen))
+                self.feature.same("what a transaction wrote of a range", written.value, repr(seen))
 
-        await self.guest.together(change, change, judge)
+        await self.feature.together(change, change, judge)
 
     async def _carry_out(self, function: Callable[[Transaction], Awaitable[int]]) -> int:
         """A transaction fails only when another one succeeds, so it does not fail often."""
@@ -308,7 +310,7 @@ class _Scene:
 
     async def hold_lease(self) -> None:
         """A key that is there as long as a body runs."""
-        if self.guest.leaping:
+        if self.feature.leaping:
             return
         key, value = self._key(), self._value()
         async with self.db.lease(_TTL) as lease:
@@ -316,15 +318,15 @@ class _Scene:
             self._set(key, value, await self._ask("put", put, key), lease.id)
             await self.list_all()
         found = await self._ask("get", partial(self.db.get, key), key)
-        if found is not None and not self.guest.last:
+        if found is not None and not self.feature.last:
             raise Indeterminate("the cluster was not told that the lease is over")
         self._drop(key)
-        self.guest.same(f"{key!r}, whose lease is over", found, None)
+        self.feature.same(f"{key!r}, whose lease is over", found, None)
 
     async def view(self) -> None:
         """How all is, and how it is once it has changed."""
         seen = []
-        with self.guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+        with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
             async for view in self.db.views(prefix=self.prefix):
                 seen.append((view, {key: row.value for key, row in self.rows.items()}))
                 if len(seen) == 2:
@@ -333,12 +335,12 @@ class _Scene:
         if scope.cancelled_caught:
             raise Indeterminate("nothing was told in time")
         for found, wanted in seen:
-            self.guest.same("a view", found, wanted)
+            self.feature.same("a view", found, wanted)
 
     async def watch_again(self) -> None:
         """All changes are told, once and in order."""
         told: list[Event[str]] = []
-        with self.guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+        with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
             try:
                 async for event in self.db.watch(prefix=self.prefix, since=self.first - 1):
                     told.append(event)
@@ -348,9 +350,9 @@ class _Scene:
                 raise Anomaly(f"a watch reported a restore that did not happen: {error}") from None
             except (Compacted, WatchCancelled):
                 return
-        if scope.cancelled_caught and not self.guest.last:
+        if scope.cancelled_caught and not self.feature.last:
             raise Indeterminate("the watch was not told everything in time")
         found = [(event.key, event.value, event.created) for event in told]
-        self.guest.same("what a watch tells", found, self.told)
+        self.feature.same("what a watch tells", found, self.told)
         revisions = [event.revision for event in told]
-        self.guest.same("the revisions of what a watch tells", revisions, sorted(revisions))
+        self.feature.same("the revisions of what a watch tells", revisions, sorted(revisions))

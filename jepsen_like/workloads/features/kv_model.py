@@ -1,4 +1,4 @@
-"""Keys that one guest alone writes: what they are, and every event that watches must tell of them."""
+"""Keys that one feature alone writes: what they are, and every event that watches must tell of them."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class KvModel:
     one at which all were found as they should be.
     """
 
-    def __init__(self, guest: FeatureClient, name: str) -> None:
-        self.guest = guest
+    def __init__(self, feature: FeatureClient, name: str) -> None:
+        self.feature = feature
         self.prefix = f"{name}/".encode()
         self.rows: dict[bytes, KeyValue] = {}
         self.revision = self.seen = 0
@@ -73,7 +73,7 @@ class KvModel:
         return sorted(key for key, row in self.rows.items() if row.lease == lease)
 
     def _advance(self, revision: int, again: bool = False) -> None:
-        self.guest.must(
+        self.feature.must(
             revision >= self.revision and not again, f"revision {revision} came after {self.revision}"
         )
         self._first = self._first or revision
@@ -87,15 +87,15 @@ class KvModel:
 
     async def read(self) -> GetResult:
         """All of them, as the cluster says."""
-        client = self.guest.client
-        return await self.guest.ask(
+        client = self.feature.client
+        return await self.feature.ask(
             "range", lambda: client.get(self.prefix, range_end=self.end), key=self.prefix.decode()
         )
 
     def compare(self, found: GetResult) -> None:
         """An answer that shows all of them."""
-        self.guest.same("the keys", found.kvs, self.in_order())
-        self.guest.same("their count", found.count, len(self.rows))
+        self.feature.same("the keys", found.kvs, self.in_order())
+        self.feature.same("their count", found.count, len(self.rows))
         self.seen = found.header.revision
 
     @property
@@ -121,26 +121,26 @@ class KvModel:
             return
         told: list[Told] = []
         since = self._first
-        with self.guest.clock.timeout(_WATCH_SECONDS) as scope:
+        with self.feature.clock.timeout(_WATCH_SECONDS) as scope:
             while since <= self.revision:
                 try:
                     await self._watch(since, told)
                     break
                 except Compacted as gone:
                     oldest = gone.compact_revision
-                    self.guest.tell("compacted", value=oldest)
-                    self.guest.must(oldest > since, f"a watch from {since} was ended, {oldest} is there")
+                    self.feature.tell("compacted", value=oldest)
+                    self.feature.must(oldest > since, f"a watch from {since} was ended, {oldest} is there")
                     since = oldest
                     told.clear()
                 except (WatchCancelled, OutcomeUnknown):
                     return
-        if scope.cancelled_caught and not self.guest.last:
+        if scope.cancelled_caught and not self.feature.last:
             raise Indeterminate("the watch was not told everything in time")
-        self.guest.same(f"what a watch from {since} tells", told, self.events(self.prefix, self.end, since))
+        self.feature.same(f"what a watch from {since} tells", told, self.events(self.prefix, self.end, since))
 
     async def _watch(self, since: int, told: list[Told]) -> None:
         """Add to ``told`` what a watch tells of the revisions from ``since`` on. Raises as watches do."""
-        client = self.guest.client
+        client = self.feature.client
         async with client.watch(self.prefix, range_end=self.end, start_revision=since) as watch:
             while not told or told[-1][0] < self.revision:
                 for event in (await watch.receive()).events:

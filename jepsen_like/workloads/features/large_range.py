@@ -43,31 +43,31 @@ _RECENT: Final = 4  # of the revisions with changes; older ones are mostly compa
 _Rows = tuple[KeyValue, ...]
 
 
-async def play_readers(guest: FeatureClient) -> None:
+async def play_readers(feature: FeatureClient) -> None:
     """One scene."""
-    scene = _Scene(guest)
+    scene = _Scene(feature)
     await scene.change(_KEYS)
-    for _ in range(guest.draw.randrange(*_ROUNDS)):
-        await scene.change(guest.draw.randrange(1, _KEYS // 2))
+    for _ in range(feature.draw.randrange(*_ROUNDS)):
+        await scene.change(feature.draw.randrange(1, _KEYS // 2))
         await scene.do_all_at_once()
         await scene.read_slowly()
         await scene.read_the_edge()
     await scene.save()
-    guest.later = scene.finish
+    feature.later = scene.finish
 
 
 class _SlowRead:
     """A range as a stream, of which the client first takes one piece alone: the member has to wait."""
 
-    def __init__(self, guest: FeatureClient, asked: Get) -> None:
-        self.guest, self.asked = guest, asked
+    def __init__(self, feature: FeatureClient, asked: Get) -> None:
+        self.feature, self.asked = feature, asked
         self._call: Call | None = None
         self._pieces: list[bytes] = []
 
     async def begin(self) -> None:
         """Take the first piece. Raises as calls do."""
-        connection = await self.guest.client.connection()
-        self._call = connection.start(RANGE_STREAM, self.guest.client.metadata)
+        connection = await self.feature.client.connection()
+        self._call = connection.start(RANGE_STREAM, self.feature.client.metadata)
         self._call.send(self.asked.request().SerializeToString(), end=True)
         await self._take()
 
@@ -79,7 +79,7 @@ class _SlowRead:
 
     async def _take(self) -> bool:
         assert self._call is not None
-        with self.guest.clock.timeout(self.guest.client.request_timeout):
+        with self.feature.clock.timeout(self.feature.client.request_timeout):
             piece = await self._call.receive()
             self._pieces.append(piece or b"")
             return piece is not None
@@ -92,9 +92,9 @@ class _SlowRead:
 
 
 class _Scene:
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw, self.client = guest, guest.draw, guest.client
-        self.keys = KvModel(guest, guest.name())
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw, self.client = feature, feature.draw, feature.client
+        self.keys = KvModel(feature, feature.name())
         self.serial = 0
         self._revisions: list[int] = []  # at which something changed
         self._states: list[_Rows] = []  # what there was from then on
@@ -117,7 +117,7 @@ class _Scene:
             else:
                 self.serial += 1
                 steps.append(Put(key, b"%06d" % self.serial + b"." * self.draw.choice(_FILLING)))
-        done = await self.guest.ask("change", partial(self.client.txn, (), steps), value=count)
+        done = await self.feature.ask("change", partial(self.client.txn, (), steps), value=count)
         for step in steps:
             if isinstance(step, Put):
                 self.keys.put(step.key, step.value, 0, done.header.revision)
@@ -135,11 +135,11 @@ class _Scene:
 
     async def _compact(self, revision: int, *, physical: bool) -> None:
         """Not in the end, when others need the past to come to theirs."""
-        if self.guest.last:
+        if self.feature.last:
             return
-        self.guest.recorder.compacting([(self.guest.recorder.time(self.guest.setting.now()), revision)])
+        self.feature.recorder.compacting([(self.feature.recorder.time(self.feature.setting.now()), revision)])
         call = partial(self.client.compact, revision, physical=physical)
-        _only_compacted(await self.guest.answer("compact", call, value=revision))
+        _only_compacted(await self.feature.answer("compact", call, value=revision))
 
     # -- reads ------------------------------------------------------------------------------------
 
@@ -149,7 +149,7 @@ class _Scene:
             self.draw.choice((self.read, self.read, self.read_together))
             for _ in range(self.draw.randrange(*_AT_ONCE))
         ]
-        await self.guest.together(*actions, self.change_and_compact)
+        await self.feature.together(*actions, self.change_and_compact)
         self._judge()
 
     async def read_the_edge(self) -> None:
@@ -168,16 +168,16 @@ class _Scene:
         try:
             for _ in range(self.draw.randrange(*_SLOW_READS)):
                 revision = self.draw.choice((0, 0, *self._revisions[-2:]))
-                read = _SlowRead(self.guest, Get(self.keys.prefix, self.keys.end, revision=revision))
+                read = _SlowRead(self.feature, Get(self.keys.prefix, self.keys.end, revision=revision))
                 begun.append(read)
-                _only_compacted(refused := await self.guest.answer("begin", read.begin, value=revision))
+                _only_compacted(refused := await self.feature.answer("begin", read.begin, value=revision))
                 if refused is not None:
                     begun.pop()
             self.draw.shuffle(begun)
             for read in begun:
                 await self.change_and_compact(waits=False)
-                await self.guest.clock.sleep(self.draw.randrange(_PAUSE_MS) / 1000)
-                found = await self.guest.answer("rest", read.finish, value=read.asked.revision)
+                await self.feature.clock.sleep(self.draw.randrange(_PAUSE_MS) / 1000)
+                found = await self.feature.answer("rest", read.finish, value=read.asked.revision)
                 if isinstance(found, RpcError):
                     _only_compacted(found)
                 else:
@@ -189,11 +189,11 @@ class _Scene:
 
     async def save(self) -> None:
         """A snapshot has what there was at its revision; the member that gives it may be behind."""
-        found = await self.guest.answer("save", partial(save_keys, self.client, self.keys.prefix))
+        found = await self.feature.answer("save", partial(save_keys, self.client, self.keys.prefix))
         if isinstance(found, RpcError):
             raise found
         revision, rows = found
-        self.guest.same(f"the keys of a snapshot of revision {revision}", rows, self._rows_at(revision))
+        self.feature.same(f"the keys of a snapshot of revision {revision}", rows, self._rows_at(revision))
 
     async def read(self) -> None:
         """One range, of some kind."""
@@ -205,7 +205,7 @@ class _Scene:
             keys_only=asked.keys_only, sort_order=asked.sort_order, sort_target=asked.sort_target,
         )  # fmt: skip
         known = self._revisions[-1]
-        found = await self.guest.answer("range", call, key=asked.key.decode(), value=asked.revision)
+        found = await self.feature.answer("range", call, key=asked.key.decode(), value=asked.revision)
         if isinstance(found, RpcError):
             _only_compacted(found)
         else:
@@ -218,7 +218,7 @@ class _Scene:
         # One that may be stale makes no stale transaction.
         asked[1:] = [msgspec.structs.replace(one, serializable=True) for one in asked[1:]]
         call, known = partial(self.client.txn, (), asked), self._revisions[-1]
-        found = await self.guest.answer("txn", call, value=len(asked))
+        found = await self.feature.answer("txn", call, value=len(asked))
         if isinstance(found, RpcError):
             _only_compacted(found)
             return
@@ -250,13 +250,13 @@ class _Scene:
             at = asked.revision or revision
             rows = [row for row in self._rows_at(at) if asked.key <= row.key < asked.range_end]
             wanted = _shown(asked, rows)
-            self.guest.same(f"the answer to {asked} at revision {at}", found.kvs, wanted)
-            self.guest.same(f"the count of {asked} at revision {at}", found.count, len(rows))
-            self.guest.same(f"whether {asked} leaves some out", found.more, len(wanted) < len(rows))
+            self.feature.same(f"the answer to {asked} at revision {at}", found.kvs, wanted)
+            self.feature.same(f"the count of {asked} at revision {at}", found.count, len(rows))
+            self.feature.same(f"whether {asked} leaves some out", found.more, len(wanted) < len(rows))
 
     def _must_be_new(self, revision: int, known: int) -> None:
         """An answer shows at least what was known when it was asked for."""
-        self.guest.must(revision >= known, f"revision {revision} was read after {known} was written")
+        self.feature.must(revision >= known, f"revision {revision} was read after {known} was written")
 
     def _rows_at(self, revision: int) -> _Rows:
         place = bisect(self._revisions, revision)

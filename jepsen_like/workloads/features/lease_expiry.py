@@ -37,74 +37,74 @@ class _Lease(msgspec.Struct):
     gone: bool = False
 
 
-async def play_endings(guest: FeatureClient) -> None:
+async def play_endings(feature: FeatureClient) -> None:
     """One scene."""
-    name = guest.name()
-    await guest.together(*(partial(_live, guest, name, number) for number in range(_LEASES)))
+    name = feature.name()
+    await feature.together(*(partial(_live, feature, name, number) for number in range(_LEASES)))
 
 
-async def _live(guest: FeatureClient, name: str, number: int) -> None:
+async def _live(feature: FeatureClient, name: str, number: int) -> None:
     """The life of one lease, from its grant on."""
-    await guest.clock.sleep(number * _APART_SECONDS)
-    granted = await guest.ask("grant", partial(guest.client.lease_grant, _TTL), value=_TTL)
+    await feature.clock.sleep(number * _APART_SECONDS)
+    granted = await feature.ask("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
     lease = _Lease(granted.id, f"{name}/{number}".encode())
-    put = partial(guest.client.put, lease.key, b"", lease=lease.id)
-    await guest.ask("put", put, key=lease.key.decode(), value=lease.id)
-    await _renew(guest, lease)  # the leader may have noticed the grant late; from now on its end is known
-    ends = guest.now + granted.ttl
-    await guest.clock.sleep(max(0.0, ends + guest.draw.uniform(*_AROUND_SECONDS) - guest.now))
-    await _renew(guest, lease)
-    await guest.clock.sleep(_SETTLED_SECONDS)
-    await _look(guest, lease)
+    put = partial(feature.client.put, lease.key, b"", lease=lease.id)
+    await feature.ask("put", put, key=lease.key.decode(), value=lease.id)
+    await _renew(feature, lease)  # the leader may have noticed the grant late; from now on its end is known
+    ends = feature.now + granted.ttl
+    await feature.clock.sleep(max(0.0, ends + feature.draw.uniform(*_AROUND_SECONDS) - feature.now))
+    await _renew(feature, lease)
+    await feature.clock.sleep(_SETTLED_SECONDS)
+    await _look(feature, lease)
     if not lease.gone:
-        await _end_and_use(guest, lease)
+        await _end_and_use(feature, lease)
 
 
-async def _renew(guest: FeatureClient, lease: _Lease) -> bool:
+async def _renew(feature: FeatureClient, lease: _Lease) -> bool:
     """Whether it goes on."""
-    asked = guest.now
-    ttl = await guest.ask("renew", partial(guest.client.lease_keep_alive_once, lease.id), value=lease.id)
-    guest.must(not ttl or not lease.gone, f"lease {lease.id} was gone, and lives again")
+    asked = feature.now
+    ttl = await feature.ask("renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id)
+    feature.must(not ttl or not lease.gone, f"lease {lease.id} was gone, and lives again")
     if ttl:
-        lease.lives = asked + ttl * (1 - guest.fast_clocks)
+        lease.lives = asked + ttl * (1 - feature.fast_clocks)
     else:
         lease.gone = True
     return ttl > 0
 
 
-async def _look(guest: FeatureClient, lease: _Lease) -> None:
+async def _look(feature: FeatureClient, lease: _Lease) -> None:
     """The key is there if that was promised, and nothing brings back what is gone."""
     if lease.gone:
-        await _renew(guest, lease)
+        await _renew(feature, lease)
         return
-    found = await guest.ask("get", partial(guest.client.get, lease.key), key=lease.key.decode())
-    if guest.now < lease.lives:
-        guest.same(f"how many keys lease {lease.id} has, which was renewed", found.count, 1)
+    found = await feature.ask("get", partial(feature.client.get, lease.key), key=lease.key.decode())
+    if feature.now < lease.lives:
+        feature.same(f"how many keys lease {lease.id} has, which was renewed", found.count, 1)
 
 
-async def _end_and_use(guest: FeatureClient, lease: _Lease) -> None:
+async def _end_and_use(feature: FeatureClient, lease: _Lease) -> None:
     """Revoke a lease while somebody renews it and puts another key on it: nothing of it stays."""
     late = lease.key + b"/late"
 
     async def put() -> None:
-        call = partial(guest.client.put, late, b"", lease=lease.id)
-        _only_gone(await guest.answer("put", call, key=late.decode(), value=lease.id))
+        call = partial(feature.client.put, late, b"", lease=lease.id)
+        _only_gone(await feature.answer("put", call, key=late.decode(), value=lease.id))
 
     async def revoke() -> None:
-        call = partial(guest.client.lease_revoke, lease.id)
-        _only_gone(await guest.answer("revoke", call, value=lease.id))
+        call = partial(feature.client.lease_revoke, lease.id)
+        _only_gone(await feature.answer("revoke", call, value=lease.id))
         lease.gone = True
 
     async def renew() -> None:
-        await guest.ask("renew", partial(guest.client.lease_keep_alive_once, lease.id), value=lease.id)
+        await feature.ask("renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id)
 
     actions = [put, revoke, renew]
-    guest.draw.shuffle(actions)
-    await guest.together(*actions)
-    await _renew(guest, lease)
-    call = partial(guest.client.get, lease.key, range_end=late + b"\0")
-    found = await guest.ask("range", call, key=lease.key.decode())
-    guest.same(f"the keys of lease {lease.id}, which is gone", found.kvs, ())
+    feature.draw.shuffle(actions)
+    await feature.together(*actions)
+    await _renew(feature, lease)
+    call = partial(feature.client.get, lease.key, range_end=late + b"\0")
+    found = await feature.ask("range", call, key=lease.key.decode())
+    feature.same(f"the keys of lease {lease.id}, which is gone", found.kvs, ())
 
 
 def _only_gone(answer: object) -> None:

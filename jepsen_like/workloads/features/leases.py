@@ -42,35 +42,35 @@ class _Lease(msgspec.Struct):
     seen: list[tuple[int, int, int, float]] = []  # member, term, seconds left, when it was asked
 
 
-async def play_leases(guest: FeatureClient) -> None:
+async def play_leases(feature: FeatureClient) -> None:
     """One scene."""
-    if guest.leaping:
-        guest.judged += 1  # clocks that leap end any lease at any time: there is nothing to know
+    if feature.leaping:
+        feature.judged += 1  # clocks that leap end any lease at any time: there is nothing to know
         raise Indeterminate("clocks leap")
-    if guest.draw.random() < _ENDINGS:
-        await play_endings(guest)
+    if feature.draw.random() < _ENDINGS:
+        await play_endings(feature)
         return
-    scene = _Scene(guest)
+    scene = _Scene(feature)
     await scene.grant()
     steps = (
         scene.put, scene.put, scene.put, scene.move, scene.compare, scene.delete, scene.time_to_live,
         scene.time_to_live, scene.grant, scene.revoke, scene.renew, scene.list_all, scene.put_on_nothing,
         scene.keys.look,
     )  # fmt: skip
-    for _ in range(guest.draw.randrange(*_STEPS)):
+    for _ in range(feature.draw.randrange(*_STEPS)):
         await scene.stay_alive()
-        await guest.draw.choice(steps)()
+        await feature.draw.choice(steps)()
     await scene.stay_alive()
     await scene.keys.look()
-    if guest.last or guest.draw.random() < 0.3:
+    if feature.last or feature.draw.random() < 0.3:
         await scene.let_one_end()
-    guest.later = scene.finish
+    feature.later = scene.finish
 
 
 class _Scene:
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw, self.client = guest, guest.draw, guest.client
-        self.keys = KvModel(guest, guest.name())
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw, self.client = feature, feature.draw, feature.client
+        self.keys = KvModel(feature, feature.name())
         self.leases: dict[int, _Lease] = {}
         self.gone: list[int] = []  # that were revoked
         self.serial = 0
@@ -89,17 +89,17 @@ class _Scene:
     def _trust(self, lease: _Lease, asked: float) -> None:
         """It was granted or renewed after ``asked``."""
         lease.seen.clear()
-        self._live(lease, asked + lease.ttl * (1 - self.guest.fast_clocks))
+        self._live(lease, asked + lease.ttl * (1 - self.feature.fast_clocks))
 
     def _live(self, lease: _Lease, until: float) -> None:
         """It surely lives until then; what is answered when any may have ended says nothing."""
         lease.lives = until
-        self.guest.known_until = min((one.lives for one in self.leases.values()), default=inf)
+        self.feature.known_until = min((one.lives for one in self.leases.values()), default=inf)
 
     async def stay_alive(self) -> None:
         """Renew what might end during the next call."""
         for lease in list(self.leases.values()):
-            if lease.lives < self.guest.now + 2 * self.client.request_timeout + 1:
+            if lease.lives < self.feature.now + 2 * self.client.request_timeout + 1:
                 await self.renew(lease)
 
     async def finish(self) -> None:
@@ -119,30 +119,30 @@ class _Scene:
         wanted = ttl or self.draw.randrange(*_TTLS)
         own = self.draw.getrandbits(60) + 1 if self.draw.random() < 0.4 else 0
         call = partial(self.client.lease_grant, wanted, lease_id=own)
-        asked = self.guest.now
-        granted = await self.guest.ask("grant", call, value=wanted)
-        self.guest.same("the granted TTL", granted.ttl, wanted)
-        self.guest.must(granted.id not in self.leases, f"the id {granted.id} was given out twice")
+        asked = self.feature.now
+        granted = await self.feature.ask("grant", call, value=wanted)
+        self.feature.same("the granted TTL", granted.ttl, wanted)
+        self.feature.must(granted.id not in self.leases, f"the id {granted.id} was given out twice")
         lease = self.leases[granted.id] = _Lease(granted.id, granted.ttl)
         self._trust(lease, asked)
         if own:
-            self.guest.same("the lease's id", granted.id, own)
-            await self.guest.refused("grant", call, rpc_errors.LEASE_EXISTS, value=own)
+            self.feature.same("the lease's id", granted.id, own)
+            await self.feature.refused("grant", call, rpc_errors.LEASE_EXISTS, value=own)
         return lease
 
     async def put(self, on: int | None = None) -> None:
         """Put a key with or without a lease: it hangs there alone from now on."""
         key, value, lease = self._key(), self._value(), self._any() if on is None else on
         call = partial(self.client.put, key, value, lease=lease, prev_kv=True)
-        done = await self.guest.ask("put", call, key=key.decode(), value=lease)
-        self.guest.same("the previous value", done.prev, self.keys.rows.get(key))
+        done = await self.feature.ask("put", call, key=key.decode(), value=lease)
+        self.feature.same("the previous value", done.prev, self.keys.rows.get(key))
         self.keys.put(key, value, lease, done.header.revision)
 
     async def put_on_nothing(self) -> None:
         """A lease that is gone takes no keys."""
         lease = self.draw.choice(self.gone) if self.gone else 77
         call = partial(self.client.put, self._key(), b"lost", lease=lease)
-        await self.guest.refused("put", call, rpc_errors.LEASE_NOT_FOUND, value=lease)
+        await self.feature.refused("put", call, rpc_errors.LEASE_NOT_FOUND, value=lease)
 
     async def move(self) -> None:
         """Change a key's lease or its value alone, several keys in one transaction."""
@@ -155,8 +155,8 @@ class _Scene:
                 puts.append(Put(key, b"", self._any(), ignore_value=True))
             else:
                 puts.append(Put(key, self._value(), ignore_lease=True))
-        done = await self.guest.ask("move", partial(self.client.txn, (), puts), key=chosen[0].decode())
-        self.guest.same("its answers", [type(one) for one in done.responses], [PutResult] * len(puts))
+        done = await self.feature.ask("move", partial(self.client.txn, (), puts), key=chosen[0].decode())
+        self.feature.same("its answers", [type(one) for one in done.responses], [PutResult] * len(puts))
         for put in puts:
             value, lease = (None, put.lease) if put.ignore_value else (put.value, None)
             self.keys.put(put.key, value, lease, done.header.revision)
@@ -166,14 +166,14 @@ class _Scene:
         key, lease = self._key(), self._any()
         row = self.keys.rows.get(key)
         when = [Compare.lease(key, "=", lease)]
-        done = await self.guest.ask(
+        done = await self.feature.ask(
             "compare",
             partial(self.client.txn, when, [Delete(key)], [Get(key)]),
             key=key.decode(),
             value=lease,
         )
         holds = (row.lease if row else 0) == lease
-        self.guest.same(f"whether {key!r} hangs on {lease}", done.succeeded, holds)
+        self.feature.same(f"whether {key!r} hangs on {lease}", done.succeeded, holds)
         if holds and row:
             self.keys.delete([key], done.header.revision)
 
@@ -183,8 +183,8 @@ class _Scene:
         end = self.keys.end if self.draw.random() < 0.2 else b""
         found = [other for other in self.keys.rows if (other >= key if end else other == key)]
         call = partial(self.client.delete, key, range_end=end)
-        done = await self.guest.ask("delete", call, key=key.decode())
-        self.guest.same("how many were deleted", done.deleted, len(found))
+        done = await self.feature.ask("delete", call, key=key.decode())
+        self.feature.same("how many were deleted", done.deleted, len(found))
         self.keys.delete(found, done.header.revision)
 
     async def revoke(self, lease: _Lease | None = None) -> None:
@@ -192,23 +192,23 @@ class _Scene:
         if not self.leases:
             return
         lease = lease or self.draw.choice(list(self.leases.values()))
-        await self.guest.ask("revoke", partial(self.client.lease_revoke, lease.id), value=lease.id)
+        await self.feature.ask("revoke", partial(self.client.lease_revoke, lease.id), value=lease.id)
         if not await self._end(lease, self.client.request_timeout):
             raise Indeterminate("no event in time")
         call = partial(self.client.lease_revoke, lease.id)
-        await self.guest.refused("revoke", call, rpc_errors.LEASE_NOT_FOUND, value=lease.id)
+        await self.feature.refused("revoke", call, rpc_errors.LEASE_NOT_FOUND, value=lease.id)
 
     async def _end(self, lease: _Lease, patience: float) -> bool:
         """Its keys go together, at a revision that a watch tells; False when nothing was told in time."""
         if keys := self.keys.on_lease(lease.id):
-            with self.guest.clock.timeout(patience) as scope:
+            with self.feature.clock.timeout(patience) as scope:
                 # Not from longer ago than need be: members may compact by themselves.
                 since = max(self.keys.rows[keys[0]].mod_revision, self.keys.seen) + 1
                 async with self.client.watch(keys[0], start_revision=since) as watch:
                     event = (await watch.receive()).events[0]
             if scope.cancelled_caught:
                 return False
-            self.guest.same(f"what became of {keys[0]!r}", event.kind, "delete")
+            self.feature.same(f"what became of {keys[0]!r}", event.kind, "delete")
             self.keys.delete(keys, event.kv.mod_revision)
         del self.leases[lease.id]
         self.gone.append(lease.id)
@@ -222,13 +222,13 @@ class _Scene:
         if not self.leases:
             return
         lease = lease or self.draw.choice(list(self.leases.values()))
-        asked, lives = self.guest.now, lease.lives
-        ttl = await self.guest.ask(
+        asked, lives = self.feature.now, lease.lives
+        ttl = await self.feature.ask(
             "renew", partial(self.client.lease_keep_alive_once, lease.id), value=lease.id
         )
-        if not ttl and self.guest.now > lives:
+        if not ttl and self.feature.now > lives:
             raise Indeterminate("it was too late")
-        self.guest.same("the renewed TTL", ttl, lease.ttl)
+        self.feature.same("the renewed TTL", ttl, lease.ttl)
         self._trust(lease, asked)
 
     async def time_to_live(self, lease: _Lease | None = None) -> None:
@@ -236,16 +236,16 @@ class _Scene:
         if not self.leases:
             return
         lease = lease or self.draw.choice(list(self.leases.values()))
-        asked = self.guest.now
+        asked = self.feature.now
         request = rpc.LeaseTimeToLiveRequest(ID=lease.id, keys=True)
         read = rpc.LeaseTimeToLiveResponse.FromString
-        call = partial(self.client.call, _TTL_PATH, request, read, repeatable=True)
-        found = await self.guest.ask("ttl", call, value=lease.id)
-        same = self.guest.same
+        call = partial(self.client.call, _TTL_PATH, request, read, idempotent=True)
+        found = await self.feature.ask("ttl", call, value=lease.id)
+        same = self.feature.same
         same(f"the keys of lease {lease.id}", list(found.keys), self.keys.on_lease(lease.id))
         same("the lease asked for", (found.ID, found.grantedTTL), (lease.id, lease.ttl))
-        least = floor(lease.lives - self.guest.now) - 1
-        self.guest.must(
+        least = floor(lease.lives - self.feature.now) - 1
+        self.feature.must(
             least <= found.TTL <= lease.ttl, f"{found.TTL} s left, should be {least} to {lease.ttl}"
         )
         lease.seen.append((found.header.member_id, found.header.raft_term, found.TTL, asked))
@@ -257,35 +257,39 @@ class _Scene:
             return
         (_, _, before, first), (_, _, now, second) = lease.seen[-2:]
         most = before + 1 - floor((second - first - self.client.request_timeout) * 0.9)
-        self.guest.must(
+        self.feature.must(
             now <= min(before, most), f"{before} s were left, and {second - first:.3f} s later {now}"
         )
 
     async def list_all(self) -> None:
         """The list has every lease that lives, and none that was revoked."""
-        found = await self.guest.ask("list", self.client.leases)
-        self.guest.must(set(self.leases) <= set(found), f"of {list(self.leases)} some are missing in {found}")
-        self.guest.must(not set(self.gone) & set(found), f"of {self.gone}, all revoked, some are in {found}")
-        self.guest.same("how often each is listed", len(found), len(set(found)))
+        found = await self.feature.ask("list", self.client.leases)
+        self.feature.must(
+            set(self.leases) <= set(found), f"of {list(self.leases)} some are missing in {found}"
+        )
+        self.feature.must(
+            not set(self.gone) & set(found), f"of {self.gone}, all revoked, some are in {found}"
+        )
+        self.feature.same("how often each is listed", len(found), len(set(found)))
 
     async def let_one_end(self) -> None:
         """Keep a short lease alive with the client's keeper, then let it end: not early, and not late."""
-        guest = self.guest
+        feature = self.feature
         lease = await self.grant(_SHORT)
         for _ in range(2):
             await self.put(lease.id)
         async with KeepAlive(self.client, lease.id) as keeper:
             self._live(lease, inf)  # as long as the keeper says so
-            await guest.clock.sleep(_SHORT * 1.5)
+            await feature.clock.sleep(_SHORT * 1.5)
             found = await self.keys.read()
-            if keeper.lost.is_set() or guest.clock.monotonic() >= keeper.alive_until:
-                guest.must(not guest.last, "a lease was lost though nothing is broken")
+            if keeper.lost.is_set() or feature.clock.monotonic() >= keeper.alive_until:
+                feature.must(not feature.last, "a lease was lost though nothing is broken")
                 raise Indeterminate("the lease was lost")
             self.keys.compare(found)
-        lives = guest.now + keeper.alive_until - guest.clock.monotonic()
-        if not await self._end(lease, _SHORT + _LATE_SECONDS * guest.patience):
-            guest.must(not guest.last, f"keys outlived their lease of {_SHORT} s by {_LATE_SECONDS:g} s")
+        lives = feature.now + keeper.alive_until - feature.clock.monotonic()
+        if not await self._end(lease, _SHORT + _LATE_SECONDS * feature.patience):
+            feature.must(not feature.last, f"keys outlived their lease of {_SHORT} s by {_LATE_SECONDS:g} s")
             raise Indeterminate("nobody ended it in time")
-        guest.must(guest.now >= lives, f"a lease ended {lives - guest.now:.3f} s early")
+        feature.must(feature.now >= lives, f"a lease ended {lives - feature.now:.3f} s early")
         await self.stay_alive()
         await self.keys.look()

@@ -1,4 +1,4 @@
-"""A state machine with a field of each kind, for the guest that calls it.
+"""A state machine with a field of each kind, for the feature that calls it.
 
 It serves one scene at a time: what comes late, from a call whose outcome nobody knew, is refused.
 """

@@ -1,6 +1,6 @@
 """Who is a member: the list as all tell it, who leads which term, and a newcomer that nobody ever starts.
 
-While something may be broken the guest only asks. Once all is healed it adds a learner, gives it another
+While something may be broken the feature only asks. Once all is healed it adds a learner, gives it another
 address, and removes it again, each time by way of another member; the list is known after each step.
 """
 
@@ -28,40 +28,40 @@ __all__ = ["play_members"]
 _LOOKS: Final = (2, 6)
 
 
-async def play_members(guest: FeatureClient) -> None:
+async def play_members(feature: FeatureClient) -> None:
     """One scene."""
-    for _ in range(guest.draw.randrange(*_LOOKS)):
-        await _look_who_leads(guest)
-    if guest.last:
-        await _Roll(guest).add_and_remove()
+    for _ in range(feature.draw.randrange(*_LOOKS)):
+        await _look_who_leads(feature)
+    if feature.last:
+        await _Roll(feature).add_and_remove()
 
 
-async def _look_who_leads(guest: FeatureClient) -> None:
+async def _look_who_leads(feature: FeatureClient) -> None:
     """A term has one leader, whoever is asked, and no member goes back to an older term."""
-    leaders: dict[int, int] = guest.recorder.shared.setdefault("g/members/leaders", {})
-    terms: dict[int, int] = guest.recorder.shared.setdefault("g/members/terms", {})
-    async with _one_member(guest) as client:
-        status = await guest.ask("status", client.status)
+    leaders: dict[int, int] = feature.recorder.shared.setdefault("g/members/leaders", {})
+    terms: dict[int, int] = feature.recorder.shared.setdefault("g/members/terms", {})
+    async with _one_member(feature) as client:
+        status = await feature.ask("status", client.status)
     member, term = status.header.member_id, status.raft_term
-    guest.must(term >= terms.get(member, 0), f"{member:x} is in term {term}, after {terms.get(member)}")
+    feature.must(term >= terms.get(member, 0), f"{member:x} is in term {term}, after {terms.get(member)}")
     terms[member] = term
     if status.leader:
         leader = leaders.setdefault(term, status.leader)
-        guest.same(f"who leads term {term}, as {member:x} says", f"{status.leader:x}", f"{leader:x}")
+        feature.same(f"who leads term {term}, as {member:x} says", f"{status.leader:x}", f"{leader:x}")
 
 
-def _one_member(guest: FeatureClient) -> RpcClient:
+def _one_member(feature: FeatureClient) -> RpcClient:
     """Any of them, by either way."""
-    number = guest.draw.randrange(len(guest.setting.endpoints))
-    setting = guest.setting if guest.draw.random() < 0.5 else by_gateway(guest.setting)
+    number = feature.draw.randrange(len(feature.setting.endpoints))
+    setting = feature.setting if feature.draw.random() < 0.5 else by_gateway(feature.setting)
     return setting.client(number, request_timeout=2.0, login=LOGIN)
 
 
 class _Roll:
     """The list as it must be, and the calls that change it."""
 
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw = guest, guest.draw
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw = feature, feature.draw
         self.members: list[Member] = []
 
     def _url(self) -> str:
@@ -69,10 +69,10 @@ class _Roll:
 
     async def add_and_remove(self) -> None:
         """The whole life of a member that never comes."""
-        async with _one_member(self.guest) as client:
-            self.members = list(await self.guest.ask("list", partial(client.members, linearizable=True)))
+        async with _one_member(self.feature) as client:
+            self.members = list(await self.feature.ask("list", partial(client.members, linearizable=True)))
         known = sorted(url for member in self.members for url in member.client_urls)
-        self.guest.same("where members serve", known, sorted(self.guest.setting.endpoints))
+        self.feature.same("where members serve", known, sorted(self.feature.setting.endpoints))
         url = self._url()
         added = (await self._ask("MemberAdd", peerURLs=[url], isLearner=True)).member
         newcomer = Member(added.ID, "", (url,), (), True)
@@ -99,19 +99,19 @@ class _Roll:
     def _compare(self, what: str, found: Sequence[rpc.Member]) -> None:
         shown = [Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in found]
         by_id = partial(sorted, key=lambda member: member.id)
-        self.guest.same(f"the members after {what}", by_id(shown), by_id(self.members))
+        self.feature.same(f"the members after {what}", by_id(shown), by_id(self.members))
 
     async def _call(self, method: str, **fields: Any) -> Any:
         path = f"/etcdserverpb.Cluster/{method}"
         request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
-        async with _one_member(self.guest) as client:
-            return await self.guest.answer(method, partial(client.call, path, request, read), client=client)
+        async with _one_member(self.feature) as client:
+            return await self.feature.answer(method, partial(client.call, path, request, read), client=client)
 
     async def _ask(self, method: str, **fields: Any) -> Any:
         answer = await self._call(method, **fields)
-        self.guest.must(not isinstance(answer, RpcError), f"{method} {fields} was refused: {answer}")
+        self.feature.must(not isinstance(answer, RpcError), f"{method} {fields} was refused: {answer}")
         return answer
 
     async def _refused(self, method: str, refusal: RpcError, **fields: Any) -> None:
         answer = await self._call(method, **fields)
-        self.guest.same(f"the answer to {method} {fields}", str(answer), refusal.message)
+        self.feature.same(f"the answer to {method} {fields}", str(answer), refusal.message)

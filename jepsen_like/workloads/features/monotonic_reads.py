@@ -26,61 +26,61 @@ _FAILURES_MAX: Final = 10  # failed reads in one iteration
 _CALL_SECONDS: Final = 1.0
 
 
-async def play_monotonic_reads(guest: FeatureClient) -> None:
+async def play_monotonic_reads(feature: FeatureClient) -> None:
     """Run one iteration on all members concurrently."""
 
     async def check(member: int) -> None:
-        async with guest.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN) as client:
-            session = _Session(guest, client)
-            await guest.together(session.write, session.read)
+        async with feature.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN) as client:
+            session = _Session(feature, client)
+            await feature.together(session.write, session.read)
 
-    await guest.together(*(partial(check, member) for member in range(len(guest.setting.endpoints))))
+    await feature.together(*(partial(check, member) for member in range(len(feature.setting.endpoints))))
 
 
 class _Session:
     """The requests to one endpoint, and the highest revisions in its responses."""
 
-    def __init__(self, guest: FeatureClient, client: RpcClient) -> None:
-        self._guest, self._client = guest, client
-        self._key = guest.name().encode()
+    def __init__(self, feature: FeatureClient, client: RpcClient) -> None:
+        self._feature, self._client = feature, client
+        self._key = feature.name().encode()
         self._highest: dict[int, int] = {}  # by member ID: a replacement may take over the endpoint
         self._done = False
 
     async def write(self) -> None:
         """Write until ``read`` has ended."""
-        guest, client = self._guest, self._client
+        feature, client = self._feature, self._client
         while not self._done:
             with suppress(Indeterminate):
-                put = await guest.answer("put", partial(client.put, self._key, b"v"), client=client)
+                put = await feature.answer("put", partial(client.put, self._key, b"v"), client=client)
                 if not isinstance(put, RpcError):
                     self._record(put.header.member_id, put.header.revision)
-            await guest.clock.sleep(guest.draw.randint(1, _WRITE_PAUSE_MS) / 1000)
+            await feature.clock.sleep(feature.draw.randint(1, _WRITE_PAUSE_MS) / 1000)
 
     async def read(self) -> None:
         """Read repeatedly. Raises ``Anomaly`` for a stale read and ``Indeterminate`` after too many
         failures."""
-        guest, failures = self._guest, 0
+        feature, failures = self._feature, 0
         try:
             for _ in range(_READS):
                 try:
                     await self._read_once()
                 except Indeterminate:
                     failures += 1
-                    if failures == _FAILURES_MAX or guest.setting.stop.is_set():
+                    if failures == _FAILURES_MAX or feature.setting.stop.is_set():
                         raise
-                if guest.setting.stop.is_set():
+                if feature.setting.stop.is_set():
                     return
-                await guest.clock.sleep(guest.draw.randint(1, _READ_PAUSE_MS) / 1000)
+                await feature.clock.sleep(feature.draw.randint(1, _READ_PAUSE_MS) / 1000)
         finally:
             self._done = True
 
     async def _read_once(self) -> None:
-        guest, client, highest = self._guest, self._client, dict(self._highest)
-        read = await guest.answer("get", partial(client.get, self._key, serializable=True), client=client)
+        feature, client, highest = self._feature, self._client, dict(self._highest)
+        read = await feature.answer("get", partial(client.get, self._key, serializable=True), client=client)
         if isinstance(read, RpcError):
             raise read
         revision, before = read.header.revision, highest.get(read.header.member_id, 0)
-        guest.must(
+        feature.must(
             revision >= before,
             f"a serializable read returned revision {revision} from a member that had returned {before}",
         )

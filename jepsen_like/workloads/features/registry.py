@@ -1,4 +1,4 @@
-"""Which guests there are, what members need for them, and which a seed invites."""
+"""Which features there are, what members need for them, and which a seed invites."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ..recorder import Recorder
 from .auth.permissions import play_permissions
 from .auth.tokens import LIFE_SECONDS, play_tokens
 from .auto_compaction import RETENTION_SECONDS, play_past
-from .base import Scene, be_guest
+from .base import Scene, be_feature
 from .client_api import play_library
 from .concurrency.lock import play_contests
 from .concurrency.queues import play_queues
@@ -42,20 +42,20 @@ if TYPE_CHECKING:
     from tercet.sim.run import ClientContext
 
 __all__ = [
-    "GUESTS",
+    "FEATURES",
     "FeatureSpec",
-    "draw_guests",
+    "draw_features",
     "faults_for",
-    "guests_named",
+    "features_named",
     "options_for",
-    "receive_guests",
+    "receive_features",
     "sizes_for",
     "upgrade_for",
 ]
 
 
 class FeatureSpec(msgspec.Struct, frozen=True):
-    """One kind of guest.
+    """One kind of feature.
 
     ``pause_ms``: the longest pause between two scenes; longer for those that ask much. ``clients``: on so
     many machines. ``fault``: without which there is little to see; it is on for nearly all of the run.
@@ -79,27 +79,29 @@ class FeatureSpec(msgspec.Struct, frozen=True):
     drawn: bool = True
 
 
-GUESTS: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
+FEATURES: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
     {
-        "api-2": FeatureSpec(play_tree, 2000, options={"enable_v2": True}, by_gateway=False),
-        "contests": FeatureSpec(play_contests, 400, clients=3),
-        "hearsay": FeatureSpec(
+        "v2-keys": FeatureSpec(play_tree, 2000, options={"enable_v2": True}, by_gateway=False),
+        "lock": FeatureSpec(play_contests, 400, clients=3),
+        "stale-read": FeatureSpec(
             play_hearsay,
             500,
-            fault="distance",
+            fault="wan-latency",
             amount=40,
             by_gateway=False,
             sizes={"net.node.read_index.ROUNDS_IN_FLIGHT": (1, 1, 2)},
         ),
         "leases": FeatureSpec(play_leases, 500),
-        "library": FeatureSpec(play_library, 1500),
+        "client-api": FeatureSpec(play_library, 1500),
         "machines": FeatureSpec(play_machines, 1500, options={"machines": (definition_of(Ledger),)}),
         "members": FeatureSpec(play_members, 800, options={"strict_reconfig_check": False}, by_gateway=False),
         "monotonic-reads": FeatureSpec(play_monotonic_reads, 20),
-        "past": FeatureSpec(play_past, 500, options={"auto_compaction_retention": RETENTION_SECONDS}),
+        "auto-compaction": FeatureSpec(
+            play_past, 500, options={"auto_compaction_retention": RETENTION_SECONDS}
+        ),
         "permissions": FeatureSpec(play_permissions, 2000, fault="auth", by_gateway=False),
         "queues": FeatureSpec(play_queues, 800, clients=2),
-        "readers": FeatureSpec(
+        "large-range": FeatureSpec(
             play_readers,
             2500,
             by_gateway=False,
@@ -115,7 +117,7 @@ GUESTS: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
                 "net.client.rpc.framing.STREAM_WINDOW": (300,),
             },
         ),
-        "rush": FeatureSpec(play_rush, 5, clients=4, drawn=False),
+        "heavy-writes": FeatureSpec(play_rush, 5, clients=4, drawn=False),
         "signed-tokens": FeatureSpec(
             play_tokens,
             500,
@@ -149,18 +151,18 @@ GUESTS: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
         ),
     }
 )
-_FEWEST, _MOST = 1, 2  # guests that a seed invites
+_FEWEST, _MOST = 1, 2  # features that a seed invites
 _BY_GATEWAY: Final = 0.25  # of those that may
 
 
-def draw_guests(draw: random.Random) -> tuple[str, ...]:
-    """The guests of a run."""
-    known = [name for name, guest in GUESTS.items() if guest.drawn]
+def draw_features(draw: random.Random) -> tuple[str, ...]:
+    """The features of a run."""
+    known = [name for name, feature in FEATURES.items() if feature.drawn]
     return tuple(sorted(draw.sample(known, min(len(known), draw.randint(_FEWEST, _MOST)))))
 
 
-def guests_named(text: str) -> tuple[str, ...] | None:
-    """The guests that an option names, with commas; ``all``, ``none``, or "": as each seed draws them.
+def features_named(text: str) -> tuple[str, ...] | None:
+    """The features that an option names, with commas; ``all``, ``none``, or "": as each seed draws them.
 
     Raises:
         ValueError: there is none of that name; it lists those there are.
@@ -168,18 +170,18 @@ def guests_named(text: str) -> tuple[str, ...] | None:
     if not text:
         return None
     if text == "all":
-        return tuple(GUESTS)
+        return tuple(FEATURES)
     names = () if text == "none" else tuple(name.strip() for name in text.split(","))
     for name in names:
-        if name not in GUESTS:
-            raise ValueError(no_such("guest", name, GUESTS))
+        if name not in FEATURES:
+            raise ValueError(no_such("feature", name, FEATURES))
     return names
 
 
-def faults_for(guests: Iterable[str], schedule: Schedule, seconds: float) -> Schedule:
-    """The schedule with the faults that these guests need, if it has none of them."""
+def faults_for(features: Iterable[str], schedule: Schedule, seconds: float) -> Schedule:
+    """The schedule with the faults that these features need, if it has none of them."""
     last = round(seconds * 1000)
-    needed = {GUESTS[name].fault: GUESTS[name].amount for name in guests}
+    needed = {FEATURES[name].fault: FEATURES[name].amount for name in features}
     missing = needed.keys() - {"", *(fault.kind for fault in schedule)}
     more = (
         Fault(last // 20, kind, last - last // 20 if KINDS[kind].durations[1] else 0, (), needed[kind])
@@ -188,39 +190,39 @@ def faults_for(guests: Iterable[str], schedule: Schedule, seconds: float) -> Sch
     return tuple(sorted((*schedule, *more)))
 
 
-def sizes_for(guests: Iterable[str], sizes: Mapping[str, int], seed: int) -> dict[str, int]:
-    """The sizes with those that these guests need; one that is small already stays."""
-    draw = stream(seed, "campaign/guests/sizes")
-    needed = {name: small for guest in guests for name, small in GUESTS[guest].sizes.items()}
+def sizes_for(features: Iterable[str], sizes: Mapping[str, int], seed: int) -> dict[str, int]:
+    """The sizes with those that these features need; one that is small already stays."""
+    draw = stream(seed, "campaign/features/sizes")
+    needed = {name: small for feature in features for name, small in FEATURES[feature].sizes.items()}
     return {**{name: draw.choice(small) for name, small in needed.items()}, **sizes}
 
 
-def options_for(guests: Iterable[str], others: Mapping[str, Any]) -> dict[str, Any]:
-    """Fields of ``MemberConfig`` for these guests, together with what somebody else needs."""
+def options_for(features: Iterable[str], others: Mapping[str, Any]) -> dict[str, Any]:
+    """Fields of ``MemberConfig`` for these features, together with what somebody else needs."""
     options = dict(others)
-    for name in guests:
-        for field, value in GUESTS[name].options.items():
+    for name in features:
+        for field, value in FEATURES[name].options.items():
             both = (*options.get(field, ()), *value) if isinstance(value, tuple) else value
             options[field] = both
     return options
 
 
-def upgrade_for(guests: Iterable[str], options: Mapping[str, Any]) -> dict[str, Any]:
+def upgrade_for(features: Iterable[str], options: Mapping[str, Any]) -> dict[str, Any]:
     """Which of these ``options`` members have otherwise after a rolling restart."""
     found: dict[str, Any] = {}
-    for name in guests:
-        for field, value in GUESTS[name].upgrade.items():
+    for name in features:
+        for field, value in FEATURES[name].upgrade.items():
             before = {one.name: one for one in found.get(field, options.get(field, ()))}
             found[field] = tuple({**before, **{one.name: one for one in value}}.values())
     return found
 
 
-async def receive_guests(guests: Sequence[str], recorder: Recorder, setting: ClientContext) -> None:
-    """Be all guests that live on this client's machine, until ``setting.stop`` and a few seconds longer."""
+async def receive_features(features: Sequence[str], recorder: Recorder, setting: ClientContext) -> None:
+    """Be all features that live on this client's machine, until ``setting.stop`` and a few seconds longer."""
     async with trio.open_nursery() as nursery:
-        for place, name in enumerate(guests):
-            guest = GUESTS[name]
-            if (setting.number - place) % setting.count < guest.clients:
-                draw = setting.world.rng.stream(f"guests/{name}/way")
-                way = by_gateway(setting) if guest.by_gateway and draw.random() < _BY_GATEWAY else setting
-                nursery.start_soon(be_guest, name, guest.scene, guest.pause_ms, recorder, way)
+        for place, name in enumerate(features):
+            feature = FEATURES[name]
+            if (setting.number - place) % setting.count < feature.clients:
+                draw = setting.world.rng.stream(f"features/{name}/way")
+                way = by_gateway(setting) if feature.by_gateway and draw.random() < _BY_GATEWAY else setting
+                nursery.start_soon(be_feature, name, feature.scene, feature.pause_ms, recorder, way)

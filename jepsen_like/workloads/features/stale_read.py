@@ -1,6 +1,6 @@
 """What somebody was told by one member, every other member knows, too, whoever asks it, and however.
 
-Members are far from each other, and clients near theirs (the fault ``distance``): news by way of a client
+Members are far from each other, and clients near theirs (the fault ``wan-latency``): news by way of a client
 comes to a member before the members' own. One writes number after number at one member, and asks another
 one for each; others ask that one all the time, so that mostly some question is under way already.
 """
@@ -26,36 +26,36 @@ _PAUSE_MS: Final = 200
 _CALL_SECONDS: Final = 2.0
 
 
-async def play_hearsay(guest: FeatureClient) -> None:
+async def play_hearsay(feature: FeatureClient) -> None:
     """One scene."""
-    count = len(guest.setting.endpoints)
-    here, there = guest.draw.sample(range(count), 2) if count > 1 else (0, 0)
-    async with _at(guest, here) as writer, _at(guest, there) as asker:
-        await _News(guest, writer, asker).spread()
+    count = len(feature.setting.endpoints)
+    here, there = feature.draw.sample(range(count), 2) if count > 1 else (0, 0)
+    async with _at(feature, here) as writer, _at(feature, there) as asker:
+        await _News(feature, writer, asker).spread()
 
 
-def _at(guest: FeatureClient, member: int) -> RpcClient:
-    return guest.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN)
+def _at(feature: FeatureClient, member: int) -> RpcClient:
+    return feature.setting.client(member, request_timeout=_CALL_SECONDS, login=LOGIN)
 
 
 class _News:
     """One key, and the newest revision of it that anybody was told."""
 
-    def __init__(self, guest: FeatureClient, writer: RpcClient, asker: RpcClient) -> None:
-        self.guest, self.writer, self.asker = guest, writer, asker
-        self.key = guest.name().encode()
+    def __init__(self, feature: FeatureClient, writer: RpcClient, asker: RpcClient) -> None:
+        self.feature, self.writer, self.asker = feature, writer, asker
+        self.key = feature.name().encode()
         self.told = 0
         self.over = False
 
     async def spread(self) -> None:
         """Write and ask at the same time."""
-        await self.guest.together(self._write, *[self._ask_again] * _ASKING)
+        await self.feature.together(self._write, *[self._ask_again] * _ASKING)
 
     async def _write(self) -> None:
         try:
-            for number in range(self.guest.draw.randrange(*_NUMBERS)):
+            for number in range(self.feature.draw.randrange(*_NUMBERS)):
                 call = partial(self.writer.put, self.key, b"%d" % number)
-                answer = await self.guest.answer("put", call, value=number, client=self.writer)
+                answer = await self.feature.answer("put", call, value=number, client=self.writer)
                 if isinstance(answer, RpcError):
                     raise answer
                 self.told = max(self.told, answer.header.revision)
@@ -66,16 +66,16 @@ class _News:
     async def _ask_again(self) -> None:
         while not self.over:
             await self._ask()
-            await self.guest.clock.sleep(self.guest.draw.randrange(_PAUSE_MS) / 1000)
+            await self.feature.clock.sleep(self.feature.draw.randrange(_PAUSE_MS) / 1000)
 
     async def _ask(self) -> None:
         known, found = self.told, await self._newest()
-        self.guest.must(found >= known, f"a member knows of revision {found}, another had told {known}")
+        self.feature.must(found >= known, f"a member knows of revision {found}, another had told {known}")
         self.told = max(self.told, found)
 
     async def _newest(self) -> int:
         """The revision at which the key was changed last, as a member says; 0: it knows of none."""
-        end = self.guest.draw.choice((b"", prefix_end(self.key)))
+        end = self.feature.draw.choice((b"", prefix_end(self.key)))
 
         async def alone() -> GetResult:
             return await self.asker.get(self.key, range_end=end)
@@ -85,8 +85,8 @@ class _News:
             assert isinstance(found, GetResult)
             return found
 
-        call = self.guest.draw.choice((alone, within))
-        answer = await self.guest.answer("get", call, client=self.asker)
+        call = self.feature.draw.choice((alone, within))
+        answer = await self.feature.answer("get", call, client=self.asker)
         if isinstance(answer, RpcError):
             raise answer
         return answer.kvs[0].mod_revision if answer.kvs else 0

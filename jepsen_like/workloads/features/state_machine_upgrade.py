@@ -77,25 +77,27 @@ class _Known(msgspec.Struct):
     lowest: int = 0
 
 
-async def play_upgrades(guest: FeatureClient) -> None:
+async def play_upgrades(feature: FeatureClient) -> None:
     """Call one member again and again, and look what all calls have come to."""
-    known: _Known = guest.recorder.shared.setdefault("g/upgrades", _Known())
-    for _ in range(guest.draw.randrange(*_CALLS)):
-        await _add(guest, known)
-        await guest.clock.sleep(guest.draw.randrange(_APART_MS) / 1000)
+    known: _Known = feature.recorder.shared.setdefault("g/upgrades", _Known())
+    for _ in range(feature.draw.randrange(*_CALLS)):
+        await _add(feature, known)
+        await feature.clock.sleep(feature.draw.randrange(_APART_MS) / 1000)
     highest, lowest = known.highest, known.lowest
-    old, new, kept = await guest.ask("counted", partial(call_machine, guest.client, Tally.counted, (), {}))
-    guest.must(kept in (-1, old), f"{old} calls were counted as before, {kept} before the next version")
-    guest.must(kept >= 0 or not new, f"{new} calls were counted by a version that is not in force")
-    guest.must(old >= highest and -new <= lowest, f"counted: {old} and {new}, told: {highest} and {lowest}")
+    old, new, kept = await feature.ask(
+        "counted", partial(call_machine, feature.client, Tally.counted, (), {})
+    )
+    feature.must(kept in (-1, old), f"{old} calls were counted as before, {kept} before the next version")
+    feature.must(kept >= 0 or not new, f"{new} calls were counted by a version that is not in force")
+    feature.must(old >= highest and -new <= lowest, f"counted: {old} and {new}, told: {highest} and {lowest}")
 
 
-async def _add(guest: FeatureClient, known: _Known) -> None:
+async def _add(feature: FeatureClient, known: _Known) -> None:
     highest, lowest = known.highest, known.lowest
-    answer = await guest.answer("add", partial(call_machine, guest.client, Tally.add, (), {}))
+    answer = await feature.answer("add", partial(call_machine, feature.client, Tally.add, (), {}))
     if isinstance(answer, RpcError):
-        guest.must(not guest.last, f"a call is refused: {answer}")
+        feature.must(not feature.last, f"a call is refused: {answer}")
         raise Indeterminate(str(answer))  # some member has not said yet what it has
     later = answer < lowest or (not lowest and answer > highest)
-    guest.must(later, f"a call is number {answer}, after {highest} and {lowest} had been told")
+    feature.must(later, f"a call is number {answer}, after {highest} and {lowest} had been told")
     known.highest, known.lowest = max(known.highest, answer), min(known.lowest, answer)

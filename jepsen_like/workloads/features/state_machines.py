@@ -21,22 +21,22 @@ _TOGETHER: Final = (3, 9)
 _NAMES: Final = ("ann", "bob", "cy", "ößi", "")
 
 
-async def play_machines(guest: FeatureClient) -> None:
+async def play_machines(feature: FeatureClient) -> None:
     """One scene."""
-    both = _Both(guest)
+    both = _Both(feature)
     await both.call(Ledger.begin, both.scene)
-    for _ in range(guest.draw.randrange(*_STEPS)):
+    for _ in range(feature.draw.randrange(*_STEPS)):
         await both.step()
     await both.compare()
-    guest.later = both.compare
+    feature.later = both.compare
 
 
 class _Both:
     """The cluster's machine, and one of our own."""
 
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw = guest, guest.draw
-        self.scene = guest.recorder.time(guest.setting.now())
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw = feature, feature.draw
+        self.scene = feature.recorder.time(feature.setting.now())
         self.own = Ledger()
         self.serial = 0
 
@@ -70,9 +70,9 @@ class _Both:
 
     async def call(self, method: Method[..., Any], *arguments: Any) -> None:
         """Call both; the same must come of it."""
-        call = partial(call_machine, self.guest.client, method, arguments, {})
+        call = partial(call_machine, self.feature.client, method, arguments, {})
         text = str(arguments[1:])
-        found = await self.guest.answer(method.name, call, value=text)
+        found = await self.feature.answer(method.name, call, value=text)
         if method is Ledger.begin and not isinstance(found, RpcError):
             found = 0  # how many there were depends on the scenes before
         before = deepcopy(self.own)
@@ -80,10 +80,10 @@ class _Both:
             wanted = method.function(self.own, *arguments)
         except (Rejected, KeyError) as error:
             self.own = before
-            self.guest.must(isinstance(found, RpcError), f"{method.name}{text}: {found}, should be refused")
-            self.guest.must(str(error) in str(found), f"{method.name}{text}: {found}, should be {error}")
+            self.feature.must(isinstance(found, RpcError), f"{method.name}{text}: {found}, should be refused")
+            self.feature.must(str(error) in str(found), f"{method.name}{text}: {found}, should be {error}")
             return
-        self.guest.same(f"{method.name}{text}", found, wanted)
+        self.feature.same(f"{method.name}{text}", found, wanted)
 
     async def pay_together(self) -> None:
         """Open several accounts at once, in an order that the cluster chooses: calls travel in company."""
@@ -91,23 +91,23 @@ class _Both:
         names = [f"{self.serial}/{number}" for number in range(self.draw.randrange(*_TOGETHER))]
 
         async def pay(name: str) -> None:
-            call = partial(call_machine, self.guest.client, Ledger.pay, (self.scene, name, 1), {})
-            self.guest.same(f"what {name} has", await self.guest.ask("pay", call, value=name), 1)
+            call = partial(call_machine, self.feature.client, Ledger.pay, (self.scene, name, 1), {})
+            self.feature.same(f"what {name} has", await self.feature.ask("pay", call, value=name), 1)
 
-        await self.guest.together(*(partial(pay, name) for name in names))
+        await self.feature.together(*(partial(pay, name) for name in names))
         found = await self.everything()
         order = [name for name, _ in found.accounts if name in names]
-        self.guest.same("who was paid", sorted(order), names)
+        self.feature.same("who was paid", sorted(order), names)
         for name in order:
             Ledger.pay.function(self.own, self.scene, name, 1)
-        self.guest.same("the state", found, self.own.everything())
+        self.feature.same("the state", found, self.own.everything())
 
     async def everything(self) -> LedgerState:
         """The state as the cluster says it is."""
-        call = partial(call_machine, self.guest.client, Ledger.everything, (), {})
-        found: LedgerState = await self.guest.ask("everything", call)
+        call = partial(call_machine, self.feature.client, Ledger.everything, (), {})
+        found: LedgerState = await self.feature.ask("everything", call)
         return found
 
     async def compare(self) -> None:
         """The whole state is the same."""
-        self.guest.same("the state", await self.everything(), self.own.everything())
+        self.feature.same("the state", await self.everything(), self.own.everything())

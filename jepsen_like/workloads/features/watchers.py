@@ -40,9 +40,9 @@ class _Ear(msgspec.Struct):
     told: list[Event] = []
 
 
-async def play_watchers(guest: FeatureClient) -> None:
+async def play_watchers(feature: FeatureClient) -> None:
     """One scene."""
-    scene = _Scene(guest)
+    scene = _Scene(feature)
     try:
         steps = (
             scene.put,
@@ -54,20 +54,20 @@ async def play_watchers(guest: FeatureClient) -> None:
             scene.open,
             scene.leave,
         )
-        for _ in range(guest.draw.randrange(*_STEPS)):
-            await guest.draw.choice(steps)()
+        for _ in range(feature.draw.randrange(*_STEPS)):
+            await feature.draw.choice(steps)()
         for ear in list(scene.ears):
             await scene.hear(ear)
     finally:
         for ear in scene.ears:
             await ear.watch.__aexit__()
-    guest.later = scene.finish
+    feature.later = scene.finish
 
 
 class _Scene:
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw, self.client = guest, guest.draw, guest.client
-        self.keys = KvModel(guest, guest.name())
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw, self.client = feature, feature.draw, feature.client
+        self.keys = KvModel(feature, feature.name())
         self.ears: list[_Ear] = []
         self.serial = 0
 
@@ -88,13 +88,13 @@ class _Scene:
     async def put(self) -> None:
         """Put one key."""
         key, value = self._key(), self._value()
-        done = await self.guest.ask("put", partial(self.client.put, key, value), key=key.decode())
+        done = await self.feature.ask("put", partial(self.client.put, key, value), key=key.decode())
         self.keys.put(key, value, 0, done.header.revision)
 
     async def swap(self) -> None:
         """Put several keys in one revision."""
         puts = [Put(self.keys.key(name), self._value()) for name in self.draw.sample(_NAMES, 3)]
-        done = await self.guest.ask("swap", partial(self.client.txn, (), puts), key=puts[0].key.decode())
+        done = await self.feature.ask("swap", partial(self.client.txn, (), puts), key=puts[0].key.decode())
         for one in puts:
             self.keys.put(one.key, one.value, 0, done.header.revision)
 
@@ -102,11 +102,11 @@ class _Scene:
         """Delete all that begin like one."""
         key = self._key()
         end = prefix_end(key)
-        done = await self.guest.ask(
+        done = await self.feature.ask(
             "delete", partial(self.client.delete, key, range_end=end), key=key.decode()
         )
         gone = [other for other in self.keys.rows if key <= other < end]
-        self.guest.same("how many were deleted", done.deleted, len(gone))
+        self.feature.same("how many were deleted", done.deleted, len(gone))
         self.keys.delete(gone, done.header.revision)
 
     # -- watches ----------------------------------------------------------------------------------
@@ -122,7 +122,7 @@ class _Scene:
         watch = self.client.watch(
             start, range_end=end, start_revision=since, prev_kv=True, progress_notify=True
         )
-        with self.guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+        with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
             try:
                 await watch.__aenter__()
             except (Compacted, WatchCancelled) as error:
@@ -130,7 +130,7 @@ class _Scene:
         if scope.cancelled_caught:
             await watch.__aexit__()
             raise Indeterminate("no watch in time")
-        self.guest.tell("watch", key=f"{start.decode()}..{end.decode()}", value=watch.next_revision)
+        self.feature.tell("watch", key=f"{start.decode()}..{end.decode()}", value=watch.next_revision)
         self.ears.append(_Ear(watch, start, end or start + b"\0", watch.next_revision))
 
     async def leave(self) -> None:
@@ -141,13 +141,13 @@ class _Scene:
                 await self.hear(ear)
             self.ears.remove(ear)
             await ear.watch.__aexit__()
-            self.guest.tell("leave", key=f"{ear.start.decode()}..{ear.end.decode()}")
+            self.feature.tell("leave", key=f"{ear.start.decode()}..{ear.end.decode()}")
 
     async def hear(self, ear: _Ear) -> None:
         """Wait until a watch was told everything up to now, by its own word, and compare."""
-        with self.guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+        with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
             while ear.watch.next_revision <= self.keys.revision:
-                with self.guest.clock.timeout(_SILENCE_SECONDS) as silence:
+                with self.feature.clock.timeout(_SILENCE_SECONDS) as silence:
                     try:
                         ear.told += (await ear.watch.receive()).events
                     except (Compacted, WatchCancelled) as error:
@@ -155,11 +155,11 @@ class _Scene:
                 if silence.cancelled_caught:
                     await ear.watch.request_progress()
         if scope.cancelled_caught:
-            self.guest.must(not self.guest.last, f"a watch from {ear.start!r} to {ear.end!r} is silent")
+            self.feature.must(not self.feature.last, f"a watch from {ear.start!r} to {ear.end!r} is silent")
             raise Indeterminate("the watch was not told everything in time")
         told = [
             (event.kv.mod_revision, event.kv.key, event.kv if event.kind == "put" else None)
             for event in ear.told
         ]
         wanted = self.keys.events(ear.start, ear.end, ear.since)
-        self.guest.same(f"what a watch from {ear.start!r} to {ear.end!r} tells", told, wanted)
+        self.feature.same(f"what a watch from {ear.start!r} to {ear.end!r} tells", told, wanted)

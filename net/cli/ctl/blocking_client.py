@@ -134,8 +134,8 @@ class BlockingClient:
 
     def _call(self, path: str, request: Any, until: float, answered: float) -> bytes:
         """A call's answer; connected ``until`` then, and answered then, by the monotonic clock."""
-        repeatable = path in READS or path.endswith("/Authenticate")
-        attempts = RetryState(path, request.SerializeToString(), repeatable)
+        idempotent = path in READS or path.endswith("/Authenticate")
+        attempts = RetryState(path, request.SerializeToString(), idempotent)
         try:
             return self._answer(attempts, until, answered)
         except _Late:

@@ -150,7 +150,7 @@ async def ask(
     clock, patience = client.world.clock, client.request_timeout if timeout is None else timeout
     until = clock.monotonic() + patience
     try:
-        found: Answer = await client.call(path, request, read, patience, repeatable=path in READS)
+        found: Answer = await client.call(path, request, read, patience, idempotent=path in READS)
     except TercetError as error:
         if clock.monotonic() >= until:  # whatever went wrong on the way
             raise RequestTimedOut(DEADLINE) from error

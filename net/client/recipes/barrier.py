@@ -36,7 +36,7 @@ async def open_barrier(client: RpcClient, name: str | bytes, parties: int, ttl: 
         revision = await barrier.begin(place.key)
         async with guard_key(client, owned_key(place)):
             yield revision
-        await client.txn((), [Delete(place.key)], repeatable=True)
+        await client.txn((), [Delete(place.key)], idempotent=True)
         await barrier.end(revision)
 
 
@@ -74,4 +74,4 @@ class _Barrier:
         """Make them a round, unless one of them has gone or belongs to one by now."""
         compares = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in parties]
         marks = [Put(row.key, ignore_value=True, ignore_lease=True) for row in parties]
-        await self._client.txn(compares, marks, repeatable=True)
+        await self._client.txn(compares, marks, idempotent=True)

@@ -33,7 +33,7 @@ class LeaderHandle(LockHandle):
     async def proclaim(self, value: str | bytes) -> None:
         """Tell everybody something else. Raises ``Conflict`` when somebody else leads by now."""
         put = Put(self.key, encode(value), self.lease.id)
-        if not (await self._client.txn(self.conditions(), [put], repeatable=True)).succeeded:
+        if not (await self._client.txn(self.conditions(), [put], idempotent=True)).succeeded:
             raise Conflict(f"{decode(self.key)!r} leads no more")
 
 

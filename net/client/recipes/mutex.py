@@ -101,7 +101,7 @@ async def take_place(client: RpcClient, prefix: bytes, lease: Lease, value: byte
     """
     key = prefix + _name(lease.id)
     done = await client.txn(
-        [Compare.create_revision(key, "=", 0)], [Put(key, value, lease.id)], [Get(key)], repeatable=True
+        [Compare.create_revision(key, "=", 0)], [Put(key, value, lease.id)], [Get(key)], idempotent=True
     )
     revision = done.header.revision
     if not done.succeeded:
@@ -199,7 +199,7 @@ class WaitQueue:
             sort_target="create",
             max_create_revision=held.revision - 1,
         )
-        seen = await self._client.txn((), [Get(held.key), older], repeatable=True)
+        seen = await self._client.txn((), [Get(held.key), older], idempotent=True)
         own, others = (found for found in seen.responses if isinstance(found, GetResult))
         if not any(map(owned_key(held).matches, own.kvs)):
             raise owned_key(held).lost()

@@ -61,7 +61,7 @@ class Queue(Generic[AnyStr]):
 
     async def put(self, value: str | bytes) -> None:
         """Add a job at the end. Raises ``OutcomeUnknown`` when it may be in the queue, or not."""
-        ticket = await self._client.txn((), [Put(self._name)], repeatable=True)
+        ticket = await self._client.txn((), [Put(self._name)], idempotent=True)
         await self._client.put(self._jobs + b"%016x" % ticket.header.revision, encode(value))
 
     async def size(self) -> int:
@@ -85,7 +85,7 @@ class Queue(Generic[AnyStr]):
                 yield job
             key = self._jobs + job.key[len(self._claims) :]
             done = await self._client.txn(
-                job.conditions(), [Delete(key), Delete(job.key)], [Get(key, count_only=True)], repeatable=True
+                job.conditions(), [Delete(key), Delete(job.key)], [Get(key, count_only=True)], idempotent=True
             )
             # A retry of a successful attempt also fails the comparison, but then the job is gone.
             if any(isinstance(found, GetResult) and found.count for found in done.responses):
@@ -114,11 +114,11 @@ class Queue(Generic[AnyStr]):
         job, claim = self._jobs + number, self._claims + number
         free = [Compare.create_revision(job, ">", 0), Compare.create_revision(claim, "=", 0)]
         looks: list[Operation] = [Get(job), Get(claim)]
-        done = await self._client.txn(free, [Put(claim, b"", lease.id), *looks], looks, repeatable=True)
+        done = await self._client.txn(free, [Put(claim, b"", lease.id), *looks], looks, idempotent=True)
         jobs, claims = (look for look in done.responses if isinstance(look, GetResult))
         if claims.kvs and not claims.kvs[0].lease:  # it was overwritten, and would never expire
             unchanged = Compare.mod_revision(claim, "=", claims.kvs[0].mod_revision)
-            await self._client.txn([unchanged], [Delete(claim)], repeatable=True)
+            await self._client.txn([unchanged], [Delete(claim)], idempotent=True)
         if not claims.kvs or claims.kvs[0].lease != lease.id:
             return None
         held = LockHandle(claim, claims.kvs[0].create_revision, lease)

@@ -74,7 +74,7 @@ class Registry(Generic[AnyStr]):
         while True:
             try:
                 async with open_lease(self._client, ttl) as lease:
-                    done = await self._client.txn((), [Put(key, value, lease.id)], repeatable=True)
+                    done = await self._client.txn((), [Put(key, value, lease.id)], idempotent=True)
                     there.set()
                     await watch_while(self._client, key, done.header.revision, lease.ttl)
             except TercetError:  # a refusal, too, such as of a full cluster, is no reason to stop serving

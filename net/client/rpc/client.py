@@ -1,9 +1,9 @@
 """The client: calls to a cluster over one connection at a time, which moves on when an endpoint fails.
 
 A call that has not been sent yet tries the next endpoint until its timeout. A read that failed without an
-answer is tried again elsewhere, because reading twice is harmless; a write never is (bug zoo B35): it
-ends in ``OutcomeUnknown``, and its caller decides. Everything goes through the ``World`` ports, so the
-same client drives a real cluster and a simulated one.
+answer is tried again elsewhere, because reading twice is harmless; a write never is (bug zoo
+retry-non-idempotent): it ends in ``OutcomeUnknown``, and its caller decides. Everything goes through the
+``World`` ports, so the same client drives a real cluster and a simulated one.
 """
 
 from __future__ import annotations
@@ -151,15 +151,15 @@ class RpcClient(LeaseCalls):
         lease: int = 0,
         prev_kv: bool = False,
         timeout: float | None = None,
-        repeatable: bool = False,
+        idempotent: bool = False,
     ) -> PutResult:
         """Set a key. Raises ``Rejected`` or ``OutcomeUnknown``, like every write here.
 
-        ``repeatable``, here and below: doing it twice comes to the same, so try again after the second.
+        ``idempotent``, here and below: doing it twice comes to the same, so try again after the second.
         """
         request = Put(key, value, lease, prev_kv).request()
         answer = await self.call(
-            "/etcdserverpb.KV/Put", request, rpc.PutResponse.FromString, timeout, repeatable=repeatable
+            "/etcdserverpb.KV/Put", request, rpc.PutResponse.FromString, timeout, idempotent=idempotent
         )
         return read_put(answer)
 
@@ -184,14 +184,14 @@ class RpcClient(LeaseCalls):
         if self._range_streams and may_be_long(request):
             read = rpc.RangeStreamResponse.FromString
             try:
-                streamed = await self.call(RANGE_STREAM, request, read, timeout, repeatable=True)
+                streamed = await self.call(RANGE_STREAM, request, read, timeout, idempotent=True)
                 return read_get(streamed.range_response)
             except RpcError as error:
                 if error.code != Code.UNIMPLEMENTED:
                     raise
             self._range_streams = False
         answer = await self.call(
-            "/etcdserverpb.KV/Range", request, rpc.RangeResponse.FromString, timeout, repeatable=True
+            "/etcdserverpb.KV/Range", request, rpc.RangeResponse.FromString, timeout, idempotent=True
         )
         return read_get(answer)
 
@@ -202,13 +202,13 @@ class RpcClient(LeaseCalls):
         range_end: bytes = b"",
         prev_kv: bool = False,
         timeout: float | None = None,
-        repeatable: bool = False,
+        idempotent: bool = False,
     ) -> DeleteResult:
         """Delete a key or a range."""
         request = Delete(key, range_end, prev_kv).request()
         read = rpc.DeleteRangeResponse.FromString
         answer = await self.call(
-            "/etcdserverpb.KV/DeleteRange", request, read, timeout, repeatable=repeatable
+            "/etcdserverpb.KV/DeleteRange", request, read, timeout, idempotent=idempotent
         )
         return read_delete(answer)
 
@@ -219,12 +219,12 @@ class RpcClient(LeaseCalls):
         failure: Sequence[Operation] = (),
         *,
         timeout: float | None = None,
-        repeatable: bool = False,
+        idempotent: bool = False,
     ) -> TxnResult:
         """Do ``success`` if all compares hold, else ``failure``, at one revision."""
         request = Txn(tuple(compares), tuple(success), tuple(failure)).request()
         answer = await self.call(
-            "/etcdserverpb.KV/Txn", request, rpc.TxnResponse.FromString, timeout, repeatable=repeatable
+            "/etcdserverpb.KV/Txn", request, rpc.TxnResponse.FromString, timeout, idempotent=idempotent
         )
         return read_txn(answer)
 
@@ -274,7 +274,7 @@ class RpcClient(LeaseCalls):
             rpc.StatusRequest(),
             rpc.StatusResponse.FromString,
             timeout,
-            repeatable=True,
+            idempotent=True,
         )
         return Status(
             header_of(answer.header),
@@ -301,7 +301,7 @@ class RpcClient(LeaseCalls):
             rpc.MemberListRequest(linearizable=linearizable),
             rpc.MemberListResponse.FromString,
             timeout,
-            repeatable=True,
+            idempotent=True,
         )
         return tuple(
             Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in answer.members
@@ -318,7 +318,7 @@ class RpcClient(LeaseCalls):
         if self._login is None:
             return
         request = rpc.AuthenticateRequest(name=self._login[0], password=self._login[1])
-        answer = await self.call(AUTHENTICATE, request, rpc.AuthenticateResponse.FromString, repeatable=True)
+        answer = await self.call(AUTHENTICATE, request, rpc.AuthenticateResponse.FromString, idempotent=True)
         self.metadata = (("token", answer.token),)
 
     def lacks_token(self, refusal: str) -> bool:
@@ -368,7 +368,7 @@ class RpcClient(LeaseCalls):
         read: Callable[[bytes], Answer],
         timeout: float | None = None,
         *,
-        repeatable: bool = False,
+        idempotent: bool = False,
     ) -> Answer:
         """Make one unary call.
 
@@ -377,9 +377,9 @@ class RpcClient(LeaseCalls):
             request: The protobuf request.
             read: Makes the answer of its bytes.
             timeout: Seconds; None: the client's.
-            repeatable: Doing it twice is harmless: try again when the outcome is unknown.
+            idempotent: Doing it twice is harmless: try again when the outcome is unknown.
         """
-        return read(await self._call(RetryState(path, request.SerializeToString(), repeatable), timeout))
+        return read(await self._call(RetryState(path, request.SerializeToString(), idempotent), timeout))
 
     async def _call(self, attempts: RetryState, timeout: float | None) -> bytes:
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout) as scope:

@@ -42,11 +42,11 @@ class LeaseCalls(Caller):
             await self.ping_application()
 
     async def lease_grant(
-        self, ttl: int, *, lease_id: int = 0, timeout: float | None = None, repeatable: bool = False
+        self, ttl: int, *, lease_id: int = 0, timeout: float | None = None, idempotent: bool = False
     ) -> Lease:
         """Grant a lease of ``ttl`` seconds (the server may give more); id 0: the server chooses.
 
-        ``repeatable``: ask again when the outcome is unknown; a lease that nobody knows ends by itself.
+        ``idempotent``: ask again when the outcome is unknown; a lease that nobody knows ends by itself.
         """
         request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
         answer = await self.call(
@@ -54,7 +54,7 @@ class LeaseCalls(Caller):
             request,
             rpc.LeaseGrantResponse.FromString,
             timeout,
-            repeatable=repeatable,
+            idempotent=idempotent,
         )
         return Lease(answer.ID, answer.TTL)
 
@@ -75,7 +75,7 @@ class LeaseCalls(Caller):
             request,
             rpc.LeaseTimeToLiveResponse.FromString,
             timeout,
-            repeatable=True,
+            idempotent=True,
         )
         return LeaseState(answer.ID, answer.TTL, answer.grantedTTL, tuple(answer.keys))
 
@@ -86,7 +86,7 @@ class LeaseCalls(Caller):
             rpc.LeaseLeasesRequest(),
             rpc.LeaseLeasesResponse.FromString,
             timeout,
-            repeatable=True,
+            idempotent=True,
         )
         return tuple(lease.ID for lease in answer.leases)
 

@@ -26,7 +26,7 @@ class Caller:
         read: Callable[[bytes], Any],
         timeout: float | None = None,
         *,
-        repeatable: bool = False,
+        idempotent: bool = False,
     ) -> Any:
         raise NotImplementedError
 

@@ -2,7 +2,7 @@
 
 Whatever drives a call asks here after each failure, so that the client on Trio and the blocking one of the
 command line decide alike. A call that never reached a server is tried elsewhere; so is a read whose outcome
-is unknown, because reading twice is harmless; a write never is (bug zoo B35).
+is unknown, because reading twice is harmless; a write never is (bug zoo retry-non-idempotent).
 """
 
 from __future__ import annotations
@@ -51,16 +51,16 @@ class RetryState:
     Args:
         path: Service and method.
         message: The request's bytes.
-        repeatable: Doing it twice is harmless.
+        idempotent: Doing it twice is harmless.
     """
 
-    __slots__ = ("_before", "_learners", "_overtaken", "_renewed", "_repeatable", "last", "message", "path")
+    __slots__ = ("_before", "_idempotent", "_learners", "_overtaken", "_renewed", "last", "message", "path")
 
-    def __init__(self, path: str, message: bytes, repeatable: bool) -> None:
+    def __init__(self, path: str, message: bytes, idempotent: bool) -> None:
         self.path = path
         self.message = message
         self.last: TercetError | None = None
-        self._repeatable = repeatable
+        self._idempotent = idempotent
         self._before: TercetError | None = None
         self._renewed = False  # the token was, once
         self._learners = 0  # how often a learner was asked what it may not do
@@ -91,4 +91,4 @@ class RetryState:
             return RetryDecision(leave=True, give_up=self._learners > LEARNERS_MAX)
         # etcd answers reads so that an election has overtaken.
         passing = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
-        return RetryDecision(leave=lost, give_up=not (lost and self._repeatable and passing))
+        return RetryDecision(leave=lost, give_up=not (lost and self._idempotent and passing))

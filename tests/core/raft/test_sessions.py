@@ -1,4 +1,5 @@
-"""Lives of one id told apart (B13, B14), and proposals that find their leader in the end."""
+"""Lives of one id told apart (ack-from-old-session, heartbeat-commit-unchecked), and proposals that find
+their leader in the end."""
 
 from __future__ import annotations
 
@@ -63,7 +64,8 @@ def beat(commit: int, session: int = 0, *, term: int = 3, commit_term: int = 1) 
 
 
 def test_a_late_heartbeat_from_before_a_wipe_commits_nothing() -> None:
-    """B14: remove, wipe, add again, and a heartbeat arrives that speaks of what the former life had."""
+    """heartbeat-commit-unchecked: remove, wipe, add again, and a heartbeat arrives that speaks of what the
+    former life had."""
     fresh = Node(restart(Config(node_id=1, voters=()), HardState()))
     fresh.hear(beat(20))
     assert (fresh.state.commit_index, fresh.state.leader_id) == (0, 2)

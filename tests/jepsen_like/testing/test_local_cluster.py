@@ -12,7 +12,7 @@ async def put(cluster: tercet.LocalCluster, away: str) -> int:
     """Write through the members that are not ``away``."""
     near = [cluster.endpoint(member) for member in cluster.members if member != away]
     async with tercet.connect(*near, timeout=60) as db:
-        return await db.put("key", "value", repeatable=True)  # the member asked may have just lost its leader
+        return await db.put("key", "value", idempotent=True)  # the member asked may have just lost its leader
 
 
 async def test_it_serves_while_one_member_is_cut_off_paused_or_dead(

@@ -112,7 +112,7 @@ def test_a_conditional_put_that_was_done_is_never_called_a_conflict() -> None:
                 link.cut += 1
             sim.start("nurse", lose_the_answer)
             with pytest.raises(tercet.OutcomeUnknown):
-                await db.put("a", "mine", if_revision=0, repeatable=True)
+                await db.put("a", "mine", if_revision=0, idempotent=True)
             assert await db.get("a") == "mine"
 
     with_cluster(test)
@@ -240,7 +240,7 @@ def test_whoever_holds_watches_or_reads_outlives_its_token() -> None:
                     nursery.start_soon(read, db, number * 0.002)
             assert seen == ["1"] * 40
             sim.network.reset_between(sim.host("app"), sim.host("n1"))
-            await db.put("a", "2", held=held, repeatable=True)
+            await db.put("a", "2", held=held, idempotent=True)
             assert (await anext(changes)).value == "2"
 
     with_cluster(test, options={"auth_token_ttl": 1.0})
@@ -269,7 +269,7 @@ def test_a_watch_goes_on_where_users_have_changed_since_it_began(options: dict[s
             for name in ("ann", "ben", "cat"):
                 await _add_user(setting, name)
                 sim.network.reset_between(sim.host("app"), sim.host("n1"))
-                await db.put("a", name, repeatable=True)
+                await db.put("a", name, idempotent=True)
                 assert (await anext(changes)).value == name
 
     with_cluster(test, options=options)

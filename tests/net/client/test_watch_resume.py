@@ -32,7 +32,7 @@ async def next_within(setting: Setting, items: AsyncIterator[Item], seconds: flo
 
 
 async def write_elsewhere(db: tercet.Client, count: int) -> int:
-    return [await db.put("elsewhere", "", repeatable=True) for _ in range(count)][-1]
+    return [await db.put("elsewhere", "", idempotent=True) for _ in range(count)][-1]
 
 
 def disconnect(setting: Setting, member: str = "n1") -> None:
@@ -77,7 +77,7 @@ async def idle_watch_survives_compaction(setting: Setting) -> None:
             assert await next_within(setting, changes, 1) is None
         await db._client.compact(revision)
         disconnect(setting)
-        await db.put("a", "2", repeatable=True)
+        await db.put("a", "2", idempotent=True)
         assert (await anext(changes)).value == "2"
 
 
@@ -113,7 +113,7 @@ def test_watch_raises_compacted_when_an_undelivered_event_is_gone() -> None:
     async def test(setting: Setting) -> None:
         async with setting.connect() as db, db.watch("a") as changes:
             disconnect(setting)
-            await db.put("a", "1", repeatable=True)
+            await db.put("a", "1", idempotent=True)
             await db._client.compact(await write_elsewhere(db, 2))
             with pytest.raises(tercet.Compacted, match="have been compacted"):
                 await anext(changes)
@@ -147,7 +147,7 @@ def restored_watch(token: str, later_writes: int, evidence: str, *, delivered: b
             assert await next_within(setting, changes, PROGRESS_SECONDS + 1) is None
             restore_snapshot(setting, snapshot, token)
             if missed:
-                await db.delete("a", repeatable=True)
+                await db.delete("a", idempotent=True)
             await write_elsewhere(db, later_writes)
             for _ in range(2):  # the error is permanent
                 with pytest.raises(tercet.ClusterRestored, match=evidence):
@@ -261,7 +261,7 @@ def test_short_timeouts_and_reconnects_lose_no_event_and_no_view() -> None:
         async with setting.connect() as db, db.watch(prefix="s/") as changes:
             views, values, view = db.views(prefix="s/"), list[str | None](), None
             for number in range(20):
-                await db.put("s/a", str(number), repeatable=True)
+                await db.put("s/a", str(number), idempotent=True)
                 if number % 3 == 0:
                     disconnect(setting)
                     await db.get("s/a")

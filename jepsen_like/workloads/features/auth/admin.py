@@ -1,4 +1,4 @@
-"""The administrator of the permissions' guest: one user, some roles, and what they were granted."""
+"""The administrator of the permissions' feature: one user, some roles, and what they were granted."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _POLL_SECONDS: Final = 0.2
 class AuthAdmin:
     """The administrator's side: one user, some roles, and what they were granted."""
 
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw = guest, guest.draw
-        name = guest.name()
-        self.keys = KvModel(guest, name)
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw = feature, feature.draw
+        name = feature.name()
+        self.keys = KvModel(feature, name)
         self.user = name.replace("/", "-")
         self.password = "first"
         self.void: list[tuple[tuple[str, str], ...]] = []  # tokens of passwords that the user had before
@@ -52,7 +52,7 @@ class AuthAdmin:
 
     def user_client(self, endpoint: int | None = None) -> RpcClient:
         """A client that is the user, of either kind; ``endpoint``: it asks one member only."""
-        setting = self.guest.setting if self.draw.random() < 0.5 else by_gateway(self.guest.setting)
+        setting = self.feature.setting if self.draw.random() < 0.5 else by_gateway(self.feature.setting)
         return setting.client(endpoint, request_timeout=2.0, login=(self.user, self.password))
 
     async def change_password(self, password: str) -> None:
@@ -68,10 +68,10 @@ class AuthAdmin:
         """A call of the Auth service, which must be answered, or refused so."""
         path = f"/etcdserverpb.Auth/{method}"
         request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
-        call = partial(self.guest.client.call, path, request, read)
+        call = partial(self.feature.client.call, path, request, read)
         if refusal is None:
-            return await self.guest.ask(method, call)
-        return await self.guest.refused(method, call, refusal)
+            return await self.feature.ask(method, call)
+        return await self.feature.refused(method, call, refusal)
 
     async def status(self) -> tuple[bool, int]:
         """Whether requests are checked, and the auth revision."""
@@ -80,8 +80,8 @@ class AuthAdmin:
 
     async def wait_for_checks(self) -> None:
         """Until requests are checked, or nothing more is to come."""
-        while not (self.guest.setting.stop.is_set() or (await self.status())[0]):
-            await self.guest.clock.sleep(_POLL_SECONDS)
+        while not (self.feature.setting.stop.is_set() or (await self.status())[0]):
+            await self.feature.clock.sleep(_POLL_SECONDS)
 
     async def admit(self) -> None:
         """Make the user, who may read and write all its keys, and no others."""
@@ -104,7 +104,7 @@ class AuthAdmin:
         await self.give()
         for _ in range(3):
             await self.grant()
-        client, ask = self.guest.client, self.guest.ask
+        client, ask = self.feature.client, self.feature.ask
         self.lease = (await ask("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
         for letter in _KEYS[::2]:
             key, lease = self.keys.key(letter), self.lease if letter in _ON_LEASE else 0
@@ -113,7 +113,7 @@ class AuthAdmin:
 
     async def close(self) -> None:
         """Take everything back, bit by bit."""
-        await self.guest.ask("revoke", partial(self.guest.client.lease_revoke, self.lease))
+        await self.feature.ask("revoke", partial(self.feature.client.lease_revoke, self.lease))
         for role in list(self.roles):
             for key, end in self.roles[role].kinds:
                 await self.ask("RoleRevokePermission", role=role, key=key, range_end=end)
@@ -202,11 +202,13 @@ class AuthAdmin:
 
     async def look(self) -> None:
         """What is told of the user and of the roles is what was done."""
-        same = self.guest.same
+        same = self.feature.same
         same("the user's roles", list((await self.ask("UserGet", name=self.user)).roles), self.held)
         for name, role in self.roles.items():
             found = (await self.ask("RoleGet", role=name)).perm
             told = sorted((one.key, one.range_end, int(one.permType)) for one in found)
             same(f"what {name} may", told, sorted((*span, kind) for span, kind in role.kinds.items()))
         listed = list((await self.ask("RoleList")).roles)
-        self.guest.must(set(self.roles) <= set(listed), f"of {list(self.roles)} some are missing in {listed}")
+        self.feature.must(
+            set(self.roles) <= set(listed), f"of {list(self.roles)} some are missing in {listed}"
+        )

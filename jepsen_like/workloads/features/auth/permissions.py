@@ -32,21 +32,21 @@ _TRIES: Final = (4, 9)
 _Try: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Callable[[Any], None]]
 
 
-async def play_permissions(guest: FeatureClient) -> None:
+async def play_permissions(feature: FeatureClient) -> None:
     """One scene; while nobody is asked for a name there is little to see."""
-    office = AuthAdmin(guest)
+    office = AuthAdmin(feature)
     await office.wait_for_checks()
     await office.open()
     serials = count(1)
-    for _ in range(guest.draw.randrange(1, 3)):
+    for _ in range(feature.draw.randrange(1, 3)):
         async with office.user_client() as client:
             visitor = _Visitor(office, client, serials)
-            for _ in range(guest.draw.randrange(*_ROUNDS)):
-                for _ in range(guest.draw.randrange(1, 4)):
+            for _ in range(feature.draw.randrange(*_ROUNDS)):
+                for _ in range(feature.draw.randrange(1, 4)):
                     await office.step()
                 await visitor.try_all()
             await lose_password(office, client)
-    guest.later = partial(_finish, office, serials)
+    feature.later = partial(_finish, office, serials)
 
 
 async def _finish(office: AuthAdmin, serials: Iterator[int]) -> None:
@@ -69,7 +69,7 @@ class _Visitor:
 
     def __init__(self, office: AuthAdmin, client: RpcClient, serials: Iterator[int]) -> None:
         self.office, self.client = office, client
-        self.guest, self.draw, self.keys = office.guest, office.draw, office.keys
+        self.feature, self.draw, self.keys = office.feature, office.draw, office.keys
         self.serials = serials
 
     async def try_all(self) -> None:
@@ -84,7 +84,7 @@ class _Visitor:
         )  # fmt: skip
         for _ in range(self.draw.randrange(*_TRIES)):
             name, needs, call, learn = self.draw.choice(kinds)()
-            answer = await self.guest.answer(name, call, client=self.client)
+            answer = await self.feature.answer(name, call, client=self.client)
             refused = isinstance(answer, RpcError)
             if isinstance(answer, RpcError) and answer != rpc_errors.PERMISSION_DENIED:
                 raise Indeterminate(str(answer))
@@ -94,7 +94,7 @@ class _Visitor:
         if await self.office.status() == before:
             held = {role: self.office.roles.get(role) for role in self.office.held}
             for text, needs, refused in done:
-                self.guest.same(
+                self.feature.same(
                     f"whether {text} was refused, with {held}", refused, not self.office.may(needs)
                 )
 

@@ -64,7 +64,7 @@ class _TwoWatches:
 async def lose_watch(office: AuthAdmin, client: RpcClient) -> None:
     """A watch tells what its user may read, and ends before what it may read no more. The one beside it, on
     the same stream, goes on, whichever of them has something to tell first."""
-    guest, role = office.guest, f"{office.user}-watch"
+    feature, role = office.feature, f"{office.user}-watch"
     key, other = office.keys.key(_KEY), office.keys.key(_OTHER)
     enabled, revision = await office.status()
     if not enabled:
@@ -73,9 +73,9 @@ async def lose_watch(office: AuthAdmin, client: RpcClient) -> None:
     for one in (key, other):
         await office.ask("RoleGrantPermission", name=role, perm={"permType": READ, "key": one})
     await office.ask("UserGrantRole", user=office.user, role=role)
-    await guest.answer("log-in", client.log_in, client=client)  # its member knows of the role then
+    await feature.answer("log-in", client.log_in, client=client)  # its member knows of the role then
     call = (await client.connection()).start(WATCH_PATH, client.metadata)
-    with guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+    with feature.clock.timeout(_PATIENCE_SECONDS) as scope:
         try:
             watches = _TwoWatches(call, key, other)
             await watches.hear(1)
@@ -83,7 +83,7 @@ async def lose_watch(office: AuthAdmin, client: RpcClient) -> None:
             await _put(office, key, b"seen")
             await watches.hear(1)
             await office.ask("RoleRevokePermission", role=role, key=key)
-            if guest.draw.random() < _OTHER_FIRST:
+            if feature.draw.random() < _OTHER_FIRST:
                 await _put(office, other, b"first")
                 await watches.hear(2)
             await _put(office, key, b"secret")
@@ -98,25 +98,25 @@ async def lose_watch(office: AuthAdmin, client: RpcClient) -> None:
     if scope.cancelled_caught or await office.status() != (True, revision + 6):
         raise Indeterminate("nothing was told in time, or others have changed users")
     may = office.may([(READ, key, b"")])
-    guest.same("what the watch has told", watches.told[1], [b"seen", b"secret"] if may else [b"seen"])
-    guest.same("whether it was ended", "permission denied" in watches.ended.get(1, ""), not may)
-    guest.same("the last that the other has told", watches.told[2][-1:], [b"last"])
+    feature.same("what the watch has told", watches.told[1], [b"seen", b"secret"] if may else [b"seen"])
+    feature.same("whether it was ended", "permission denied" in watches.ended.get(1, ""), not may)
+    feature.same("the last that the other has told", watches.told[2][-1:], [b"last"])
 
 
 async def _put(office: AuthAdmin, key: bytes, value: bytes) -> None:
-    guest = office.guest
-    done = await guest.ask("put", partial(guest.client.put, key, value), key=key.decode())
+    feature = office.feature
+    done = await feature.ask("put", partial(feature.client.put, key, value), key=key.decode())
     office.keys.put(key, value, 0, done.header.revision)
 
 
 async def lose_token(office: AuthAdmin, client: RpcClient) -> None:
     """The old password and the old token are worth nothing, and who says no name is nobody."""
-    guest, key = office.guest, office.keys.key(_KEY)
+    feature, key = office.feature, office.keys.key(_KEY)
     enabled, revision = await office.status()
     if not enabled:
         return
-    await guest.answer("log-in", client.log_in, client=client)
-    nobody, old = (guest.setting.client(request_timeout=_PATIENCE_SECONDS) for _ in range(2))
+    await feature.answer("log-in", client.log_in, client=client)
+    nobody, old = (feature.setting.client(request_timeout=_PATIENCE_SECONDS) for _ in range(2))
     old.metadata = client.metadata
     await office.change_password("last")
     async with nobody, old, office.user_client() as new:
@@ -134,59 +134,59 @@ async def lose_token(office: AuthAdmin, client: RpcClient) -> None:
     if refused["the old token"][0] == rpc_errors.AUTH_OLD_REVISION:  # as signed ones are refused
         del refused["the old token"]
     for what, (found, wanted) in refused.items():
-        guest.same(f"the refusal of {what}", found, wanted)
+        feature.same(f"the refusal of {what}", found, wanted)
     await office.keys.look()
 
 
 async def lose_password(office: AuthAdmin, client: RpcClient) -> None:
     """The password is changed while somebody logs in with it: what is had for it is good for nothing."""
-    guest = office.guest
+    feature = office.feature
 
     async def log_in() -> None:
-        await guest.clock.sleep(guest.draw.random() * _LOGIN_SECONDS)
+        await feature.clock.sleep(feature.draw.random() * _LOGIN_SECONDS)
         with suppress(TercetError):
             await late.log_in()
 
     async with office.user_client() as late:
-        change = partial(office.change_password, guest.name())
-        await guest.together(change, log_in)
+        change = partial(office.change_password, feature.name())
+        await feature.together(change, log_in)
         office.void += [one.metadata for one in (client, late) if one.metadata]
 
 
 async def try_void(office: AuthAdmin) -> None:
     """No member takes a token that has become void, however it heard of that."""
-    guest, key = office.guest, office.keys.key(_KEY)
+    feature, key = office.feature, office.keys.key(_KEY)
     for token in office.void[-_VOID_TRIED:]:
-        member = guest.draw.randrange(len(guest.setting.endpoints))
-        somebody = guest.setting.client(member, request_timeout=_PATIENCE_SECONDS)
-        async with guest.setting.client(member, request_timeout=_PATIENCE_SECONDS, login=LOGIN) as root:
-            await guest.answer("catch-up", partial(root.get, key), client=root)
+        member = feature.draw.randrange(len(feature.setting.endpoints))
+        somebody = feature.setting.client(member, request_timeout=_PATIENCE_SECONDS)
+        async with feature.setting.client(member, request_timeout=_PATIENCE_SECONDS, login=LOGIN) as root:
+            await feature.answer("catch-up", partial(root.get, key), client=root)
         somebody.metadata = token
         async with somebody:
             refusal = await refusal_of(partial(somebody.get, key))
         ((_, text),) = token
         signed = text.count(".") == 2  # says itself whose it was, which harms nobody while everybody may all
         known = refusal == rpc_errors.PERMISSION_DENIED or (refusal is None and not signed)
-        guest.must(not known, f"member {member} knew whose token it was, which was void")
+        feature.must(not known, f"member {member} knew whose token it was, which was void")
 
 
 async def lose_renewal(office: AuthAdmin) -> None:
     """Who renews a lease is heard no more once others' keys hang there, on the same stream as before."""
-    guest, key = office.guest, office.keys.prefix[:-1] + b"-leased"  # none of the office's own
+    feature, key = office.feature, office.keys.prefix[:-1] + b"-leased"  # none of the office's own
     enabled, revision = await office.status()
     if not enabled:
         return
-    lease = (await guest.ask("lease", partial(guest.client.lease_grant, _LEASE_SECONDS))).id
+    lease = (await feature.ask("lease", partial(feature.client.lease_grant, _LEASE_SECONDS))).id
     renewal = rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString()
     refusal: RpcError | None = None
-    async with office.user_client(guest.draw.randrange(len(guest.setting.endpoints))) as client:
-        await guest.answer("log-in", client.log_in, client=client)
+    async with office.user_client(feature.draw.randrange(len(feature.setting.endpoints))) as client:
+        await feature.answer("log-in", client.log_in, client=client)
         call = (await client.connection()).start(KEEP_ALIVE_PATH, client.metadata)
-        with guest.clock.timeout(_PATIENCE_SECONDS) as scope:
+        with feature.clock.timeout(_PATIENCE_SECONDS) as scope:
             try:
                 call.send(renewal)
                 await call.receive()
-                await guest.ask("put", partial(guest.client.put, key, b"", lease=lease), key=key.decode())
+                await feature.ask("put", partial(feature.client.put, key, b"", lease=lease), key=key.decode())
                 await refusal_of(partial(client.get, key))  # the member has come as far as that
                 call.send(renewal)
                 await call.receive()
@@ -196,11 +196,11 @@ async def lose_renewal(office: AuthAdmin) -> None:
                 raise Indeterminate(str(error)) from error
             finally:
                 call.cancel()
-    await guest.ask("revoke", partial(guest.client.lease_revoke, lease))
+    await feature.ask("revoke", partial(feature.client.lease_revoke, lease))
     if scope.cancelled_caught or await office.status() != (True, revision):
         raise Indeterminate("no answer in time, or others have changed users")
     wanted = None if office.may([(WRITE, key, b"")]) else rpc_errors.PERMISSION_DENIED
-    guest.same("the refusal to renew", refusal, wanted)
+    feature.same("the refusal to renew", refusal, wanted)
 
 
 async def refusal_of(call: Callable[[], Awaitable[object]]) -> RpcError | None:

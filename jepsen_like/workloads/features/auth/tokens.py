@@ -39,9 +39,9 @@ _LEASE_SECONDS: Final = 600
 _HEARING_SECONDS: Final = 3.0
 
 
-async def play_tokens(guest: FeatureClient) -> None:
+async def play_tokens(feature: FeatureClient) -> None:
     """One scene; while nobody is asked for a name nobody needs a token."""
-    offices = AuthAdmin(guest), AuthAdmin(guest)
+    offices = AuthAdmin(feature), AuthAdmin(feature)
     await offices[0].wait_for_checks()
     async with AsyncExitStack() as stack:
         users = []
@@ -49,16 +49,16 @@ async def play_tokens(guest: FeatureClient) -> None:
             await office.admit()
             users.append(_User(office, await stack.enter_async_context(office.user_client())))
             await users[-1].begin()
-        for _ in range(guest.draw.randrange(*_STEPS)):
-            one, other = guest.draw.sample(users, 2)
+        for _ in range(feature.draw.randrange(*_STEPS)):
+            one, other = feature.draw.sample(users, 2)
             steps: list[Callable[[], Awaitable[None]]] = [
                 one.put, one.read, one.watch, one.watch, one.renew, partial(one.intrude, other),
             ]  # fmt: skip
-            if not guest.setting.stop.is_set():  # else there is no time, and nobody is asked for a name
-                await guest.clock.sleep(LIFE_SECONDS * guest.draw.choice(_PAUSES))
+            if not feature.setting.stop.is_set():  # else there is no time, and nobody is asked for a name
+                await feature.clock.sleep(LIFE_SECONDS * feature.draw.choice(_PAUSES))
                 steps.append(one.come_late)
-            await guest.draw.choice(steps)()
-    guest.later = partial(_finish, offices)
+            await feature.draw.choice(steps)()
+    feature.later = partial(_finish, offices)
 
 
 async def _finish(offices: tuple[AuthAdmin, ...]) -> None:
@@ -73,7 +73,7 @@ class _User:
 
     def __init__(self, office: AuthAdmin, client: RpcClient) -> None:
         self.office, self.client = office, client
-        self.guest, self.draw, self.keys = office.guest, office.guest.draw, office.keys
+        self.feature, self.draw, self.keys = office.feature, office.feature.draw, office.keys
         self.serial = 0
         self.lease = 0
 
@@ -97,18 +97,18 @@ class _User:
     async def renew(self) -> None:
         """Renew the lease on which its keys hang."""
         left = await self._ask("renew", partial(self.client.lease_keep_alive_once, self.lease))
-        self.guest.must(left > 0 or self.guest.leaping, "a lease of ten minutes has ended at once")
+        self.feature.must(left > 0 or self.feature.leaping, "a lease of ten minutes has ended at once")
 
     async def watch(self) -> None:
         """Hear again of all that has happened to its keys."""
         since = self.keys.revisions[0]
         wanted = self.keys.events(self.keys.prefix, self.keys.end, since)
         told = await self._ask("watch", partial(self._hear, since))
-        self.guest.same("what a watch tells", told, wanted)
+        self.feature.same("what a watch tells", told, wanted)
 
     async def _hear(self, since: int) -> list[Told]:
         told: list[Told] = []
-        with self.guest.clock.timeout(_HEARING_SECONDS):
+        with self.feature.clock.timeout(_HEARING_SECONDS):
             try:
                 async with self.client.watch(
                     self.keys.prefix, range_end=self.keys.end, start_revision=since
@@ -135,25 +135,25 @@ class _User:
         if not isinstance(answer, RpcError):
             other.keys.put(key, b"not mine", 0, answer.header.revision)
         if before[0] and await self.office.status() == before:
-            self.guest.same("the answer to who writes another's key", answer, rpc_errors.PERMISSION_DENIED)
+            self.feature.same("the answer to who writes another's key", answer, rpc_errors.PERMISSION_DENIED)
 
     async def come_late(self) -> None:
         """Use a token, and again when it has run out, at a member that was there all the time."""
-        setting, before = self.guest.setting, await self.office.status()
+        setting, before = self.feature.setting, await self.office.status()
         if not before[0]:
             return
         member = self.draw.randrange(len(setting.endpoints))
         async with self.office.user_client(member) as owner, setting.client(member) as finder:
-            await self.guest.answer("log-in", owner.log_in, client=owner)
+            await self.feature.answer("log-in", owner.log_in, client=owner)
             finder.metadata = owner.metadata
             get = partial(finder.get, self.keys.prefix)
             fresh, connection = await refusal_of(get), await finder.connection()
-            await self.guest.clock.sleep(LIFE_SECONDS * _LATE)
+            await self.feature.clock.sleep(LIFE_SECONDS * _LATE)
             late = await refusal_of(get)
             same = connection is await finder.connection()
-        if fresh or not same or self.guest.leaping or await self.office.status() != before:
+        if fresh or not same or self.feature.leaping or await self.office.status() != before:
             raise Indeterminate("the member was away, or others have changed users")
-        self.guest.same("the refusal of a token that has run out", late, rpc_errors.INVALID_AUTH_TOKEN)
+        self.feature.same("the refusal of a token that has run out", late, rpc_errors.INVALID_AUTH_TOKEN)
 
     # -- calls ------------------------------------------------------------------------------------
 
@@ -163,14 +163,14 @@ class _User:
         answer = await self._answer(f, call)
         if not isinstance(answer, RpcError):
             return answer
-        if self.guest.leaping or await self.office.status() != before:
+        if self.feature.leaping or await self.office.status() != before:
             raise Indeterminate(str(answer))
         raise Anomaly(f"{f} of a user who may was refused: {answer}")
 
     async def _answer(self, f: str, call: Callable[[], Awaitable[T]]) -> T | RpcError:
         """A call as any program makes it: nobody but its client sees to the token."""
         if not self.client.metadata:
-            await self.guest.answer("log-in", self.client.renew_token, client=self.client)
+            await self.feature.answer("log-in", self.client.renew_token, client=self.client)
 
         async def by_itself() -> Any:
             error: RpcError = rpc_errors.INVALID_AUTH_TOKEN
@@ -183,4 +183,4 @@ class _User:
                     error = refused
             return error
 
-        return await self.guest.answer(f, by_itself, client=self.client)
+        return await self.feature.answer(f, by_itself, client=self.client)

@@ -1,4 +1,4 @@
-"""Locks and elections: several guests want the same, through the library and through etcd's own services.
+"""Locks and elections: several features want the same, through the library and through etcd's own services.
 
 Whoever is in has a fencing token. Tokens rise from holder to holder; a write that depends on one is refused
 once another has written. As long as clocks do not leap nobody is in beside somebody else, and who is in can
@@ -62,42 +62,42 @@ class _Room(msgspec.Struct):
     heard: dict[int, str] = {}  # token -> what it told last, if the cluster said so
 
 
-async def play_contests(guest: FeatureClient) -> None:
+async def play_contests(feature: FeatureClient) -> None:
     """One turn at a lock or an office, or a look at who leads."""
-    draw = guest.draw
-    if guest.last or draw.random() < _EVICTIONS:
-        await play_eviction(guest)
-    if guest.last and not guest.leaping:
-        await play_giving_up(guest)
-    kind = "lock" if guest.last else _KINDS[_slot(guest) % len(_KINDS)]
+    draw = feature.draw
+    if feature.last or draw.random() < _EVICTIONS:
+        await play_eviction(feature)
+    if feature.last and not feature.leaping:
+        await play_giving_up(feature)
+    kind = "lock" if feature.last else _KINDS[_slot(feature) % len(_KINDS)]
     if kind == "election" and draw.random() < _OBSERVERS:
         kind = "observe"
     name = f"g/contests/{'election' if kind == 'observe' else kind}"
-    room = guest.recorder.shared.setdefault(name, _Room(size=2 if kind == "semaphore" else 1))
-    client = guest.setting.client(request_timeout=2.0, login=LOGIN)
+    room = feature.recorder.shared.setdefault(name, _Room(size=2 if kind == "semaphore" else 1))
+    client = feature.setting.client(request_timeout=2.0, login=LOGIN)
     async with Client(client) as db:
         if kind == "observe":
-            await _observe(guest, db, name, room)
+            await _observe(feature, db, name, room)
             return
         if kind == "count":
-            await _count_together(guest, db, name, room)
+            await _count_together(feature, db, name, room)
             return
-        with guest.clock.timeout(
-            _LAST_SECONDS * guest.patience if guest.last else draw.choice(_PATIENCE)
+        with feature.clock.timeout(
+            _LAST_SECONDS * feature.patience if feature.last else draw.choice(_PATIENCE)
         ) as waiting:
             by_service = draw.random() < 0.4
-            async with _enter(db, client, name, kind, f"{guest.setting.number}", by_service) as held:
+            async with _enter(db, client, name, kind, f"{feature.setting.number}", by_service) as held:
                 waiting.deadline = float("inf")
-                await _be_inside(guest, db, name, held, room)
+                await _be_inside(feature, db, name, held, room)
         if waiting.cancelled_caught:
-            guest.must(not guest.last, f"nobody was let into {name} for {_LAST_SECONDS:g} s")
+            feature.must(not feature.last, f"nobody was let into {name} for {_LAST_SECONDS:g} s")
             raise Indeterminate("others were in")
 
 
-def _slot(guest: FeatureClient) -> int:
+def _slot(feature: FeatureClient) -> int:
     """A number that is the same for everybody at the same time."""
-    first: int = guest.recorder.shared.setdefault("g/contests/first", guest.draw.randrange(len(_KINDS)))
-    return first + int(guest.now / _SLOT_SECONDS)
+    first: int = feature.recorder.shared.setdefault("g/contests/first", feature.draw.randrange(len(_KINDS)))
+    return first + int(feature.now / _SLOT_SECONDS)
 
 
 def _enter(
@@ -160,17 +160,17 @@ class _OfficeByService(LeaderHandle):
             raise Anomaly(f"a leader proclaims {data!r}, and {found.kv.value!r} is told")
 
 
-async def _be_inside(guest: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
+async def _be_inside(feature: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
     """Hold it for a while, and write as its holder."""
-    number, token = guest.setting.number, held.revision
+    number, token = feature.setting.number, held.revision
     if not held.lease.remaining:  # we stood still, and are about to be thrown out
         return
-    guest.tell("enter", key=name, value=token)
-    if not guest.leaping:
-        others = [other for other in room.inside if not guest.setting.stands_still(other)]
-        guest.must(len(others) < room.size, f"client {number} is let into {name} beside {others}")
+    feature.tell("enter", key=name, value=token)
+    if not feature.leaping:
+        others = [other for other in room.inside if not feature.setting.stands_still(other)]
+        feature.must(len(others) < room.size, f"client {number} is let into {name} beside {others}")
         rising = token > room.highest or room.size > 1
-        guest.must(rising, f"the token {token} of {name} came after {room.highest}")
+        feature.must(rising, f"the token {token} of {name} came after {room.highest}")
     room.inside[number] = token
     room.highest = max(room.highest, token)
     try:
@@ -180,37 +180,37 @@ async def _be_inside(guest: FeatureClient, db: Client, name: str, held: LockHand
             await held.proclaim(value)
             room.heard[token] = value
         if room.size == 1:
-            await _write(guest, db, name, held, room)
+            await _write(feature, db, name, held, room)
         # In the end everybody comes at about the same time, and has to wait.
-        await guest.clock.sleep((_STAY_MS if guest.last else guest.draw.randrange(_STAY_MS)) / 1000)
-        await _count(guest, db, name, held, room)
+        await feature.clock.sleep((_STAY_MS if feature.last else feature.draw.randrange(_STAY_MS)) / 1000)
+        await _count(feature, db, name, held, room)
     except Conflict as error:
-        lost = guest.leaping or not held.lease.remaining
-        guest.must(lost, f"client {number} is in {name}, and may not write: {error}")
+        lost = feature.leaping or not held.lease.remaining
+        feature.must(lost, f"client {number} is in {name}, and may not write: {error}")
     finally:
         del room.inside[number]
-        guest.tell("leave", key=name, value=token)
+        feature.tell("leave", key=name, value=token)
 
 
-async def _write(guest: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
+async def _write(feature: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
     """Writes by token come in the order of tokens."""
     done = (await db.put(f"{name}.last", str(held.revision), held=held), held.revision)
     place = bisect(room.writes, done)
     before, after = room.writes[:place][-1:], room.writes[place:][:1]
     room.writes.insert(place, done)
     for earlier, later in (*((one, done) for one in before), *((done, one) for one in after)):
-        guest.must(
+        feature.must(
             earlier[1] <= later[1], f"{name}: token {earlier[1]} wrote before {later[1]}, which is older"
         )
 
 
-async def _count_together(guest: FeatureClient, db: Client, name: str, room: _Room) -> None:
+async def _count_together(feature: FeatureClient, db: Client, name: str, room: _Room) -> None:
     """Several count at once."""
     wrong: list[Anomaly] = []
 
     async def count() -> None:
         try:
-            await _count(guest, db, name, None, room)
+            await _count(feature, db, name, None, room)
         except Anomaly as error:
             wrong.append(error)
         except TercetError:
@@ -223,13 +223,13 @@ async def _count_together(guest: FeatureClient, db: Client, name: str, room: _Ro
         raise wrong[0]
 
 
-async def _count(guest: FeatureClient, db: Client, name: str, held: LockHandle | None, room: _Room) -> None:
+async def _count(feature: FeatureClient, db: Client, name: str, held: LockHandle | None, room: _Room) -> None:
     """Count in a transaction: no number is had twice."""
 
     async def one_more(txn: Transaction) -> int:
         count = int(await txn.get(f"{name}.count") or "0") + 1
         txn.put(f"{name}.count", str(count))
-        guest.same("what a transaction reads after writing", await txn.get(f"{name}.count"), str(count))
+        feature.same("what a transaction reads after writing", await txn.get(f"{name}.count"), str(count))
         return count
 
     async def one_row_more(txn: Transaction) -> int:
@@ -238,27 +238,27 @@ async def _count(guest: FeatureClient, db: Client, name: str, held: LockHandle |
         txn.put(f"{name}.rows/{count}", "")
         return count
 
-    count = await db.transaction(guest.draw.choice((one_more, one_row_more)), held=held)
-    guest.must(count not in room.counts, f"two holders of {name} have counted {count}")
+    count = await db.transaction(feature.draw.choice((one_more, one_row_more)), held=held)
+    feature.must(count not in room.counts, f"two holders of {name} have counted {count}")
     room.counts.add(count)
 
 
-async def _observe(guest: FeatureClient, db: Client, name: str, room: _Room) -> None:
+async def _observe(feature: FeatureClient, db: Client, name: str, room: _Room) -> None:
     """Follow who leads for a while, by the library or by the service.
 
     The service tells everything of a leader before it tells of the next one.
     """
-    by_service = guest.draw.random() < 0.5
-    leaders = _told_by_service(guest, name) if by_service else _told_by_library(db, name)
+    by_service = feature.draw.random() < 0.5
+    leaders = _told_by_service(feature, name) if by_service else _told_by_library(db, name)
     last, told = 0, ""
-    with guest.clock.timeout(guest.draw.randrange(1, 4)):
+    with feature.clock.timeout(feature.draw.randrange(1, 4)):
         async for token, value in leaders:
-            guest.must(token >= last, f"the leader of {token} was told of after that of {last}")
+            feature.must(token >= last, f"the leader of {token} was told of after that of {last}")
             if by_service and token > last:
-                guest.same(f"what the leader of {last} told last", told, room.heard.get(last, told))
+                feature.same(f"what the leader of {last} told last", told, room.heard.get(last, told))
             last, told = token, value
             known = room.proclaimed.get(token)  # None: it has not heard yet that it leads
-            guest.must(known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}")
+            feature.must(known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}")
 
 
 async def _told_by_library(db: Client, name: str) -> AsyncIterator[tuple[int, str]]:
@@ -268,9 +268,11 @@ async def _told_by_library(db: Client, name: str) -> AsyncIterator[tuple[int, st
             yield leader.create_revision, leader.value
 
 
-async def _told_by_service(guest: FeatureClient, name: str) -> AsyncIterator[tuple[int, str]]:
+async def _told_by_service(feature: FeatureClient, name: str) -> AsyncIterator[tuple[int, str]]:
     """As ``_told_by_library``."""
-    call = (await guest.client.connection()).start("/v3electionpb.Election/Observe", guest.client.metadata)
+    call = (await feature.client.connection()).start(
+        "/v3electionpb.Election/Observe", feature.client.metadata
+    )
     try:
         call.send(electionpb.LeaderRequest(name=name.encode()).SerializeToString(), end=False)
         while (message := await call.receive()) is not None:

@@ -67,15 +67,15 @@ _LINES: Final[tuple[tuple[_Turn, _Turn], ...]] = (
 )
 
 
-async def play_giving_up(guest: FeatureClient) -> None:
+async def play_giving_up(feature: FeatureClient) -> None:
     """One holds it, another gives up waiting, and a third one behind him gets it. Only when all is healed."""
-    hold, wait = guest.draw.choice(_LINES)
-    name, clock = guest.name(), guest.clock
+    hold, wait = feature.draw.choice(_LINES)
+    name, clock = feature.name(), feature.clock
     held, let_go = trio.Event(), trio.Event()
 
     async def enter(turn: _Turn, patience: float, stay: float = 0.0) -> bool:
         """Wait so long for a turn, and keep the connection a while longer; whether there was one."""
-        client = guest.setting.client(request_timeout=2.0, login=LOGIN)
+        client = feature.setting.client(request_timeout=2.0, login=LOGIN)
         async with Client(client) as db:
             with clock.timeout(patience) as scope:
                 async with turn(client, db, name):
@@ -94,14 +94,14 @@ async def play_giving_up(guest: FeatureClient) -> None:
 
     async def second() -> None:
         await held.wait()
-        stay = guest.draw.choice((0.0, _HOLD_SECONDS + _SOON_SECONDS))
-        await enter(wait, guest.draw.choice(_PATIENCE), stay)
+        stay = feature.draw.choice((0.0, _HOLD_SECONDS + _SOON_SECONDS))
+        await enter(wait, feature.draw.choice(_PATIENCE), stay)
 
     async def third() -> None:
         await held.wait()
-        await clock.sleep(guest.draw.uniform(0.0, _HOLD_SECONDS))
-        inside = await enter(wait, _HOLD_SECONDS + _SOON_SECONDS * guest.patience)
+        await clock.sleep(feature.draw.uniform(0.0, _HOLD_SECONDS))
+        inside = await enter(wait, _HOLD_SECONDS + _SOON_SECONDS * feature.patience)
         late = let_go.is_set() and not inside
-        guest.must(not late, f"who waits for {name} behind one who gave up is not let in")
+        feature.must(not late, f"who waits for {name} behind one who gave up is not let in")
 
-    await guest.together(first, second, third)
+    await feature.together(first, second, third)

@@ -27,25 +27,27 @@ _STAYS: Final = (0.0, 0.0, 0.3)
 _CANCEL_SECONDS: Final = 6.0
 
 
-async def play_eviction(guest: FeatureClient) -> None:
+async def play_eviction(feature: FeatureClient) -> None:
     """Acquire a lock, a semaphore or leadership, have it taken away, and check how the scope ends."""
-    name = guest.name()
-    stay = _CANCEL_SECONDS * guest.patience if guest.last else guest.draw.choice(_STAYS)
-    async with Client(guest.setting.client(request_timeout=2.0, login=LOGIN)) as db:
+    name = feature.name()
+    stay = _CANCEL_SECONDS * feature.patience if feature.last else feature.draw.choice(_STAYS)
+    async with Client(feature.setting.client(request_timeout=2.0, login=LOGIN)) as db:
         try:
-            async with _acquire(guest, db, name) as held:
-                await _evict(guest, held)
+            async with _acquire(feature, db, name) as held:
+                await _evict(feature, held)
                 if stay:
-                    await guest.clock.sleep(stay)
-                guest.must(not guest.last, f"the holder of {name} still runs {stay:g} s after its eviction")
+                    await feature.clock.sleep(stay)
+                feature.must(
+                    not feature.last, f"the holder of {name} still runs {stay:g} s after its eviction"
+                )
             reported = False
         except LeaseLost:
             reported = True
-    guest.must(reported, f"the holder of {name} was evicted, but its scope ended without an error")
+    feature.must(reported, f"the holder of {name} was evicted, but its scope ended without an error")
 
 
-def _acquire(guest: FeatureClient, db: Client, name: str) -> AbstractAsyncContextManager[LockHandle]:
-    match guest.draw.randrange(3):
+def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncContextManager[LockHandle]:
+    match feature.draw.randrange(3):
         case 0:
             return db.lock(name, ttl=_TTL, wait=0)
         case 1:
@@ -54,12 +56,12 @@ def _acquire(guest: FeatureClient, db: Client, name: str) -> AbstractAsyncContex
             return db.election(name).campaign("", ttl=_TTL, wait=0)
 
 
-async def _evict(guest: FeatureClient, held: LockHandle) -> None:
+async def _evict(feature: FeatureClient, held: LockHandle) -> None:
     """Return once the holder's key is gone. Raises ``Indeterminate`` if the outcome is unknown."""
-    operator, key = guest.client, held.key.decode()
-    if guest.draw.random() < 0.5:
-        await guest.ask("delete", partial(operator.delete, held.key), key=key)
+    operator, key = feature.client, held.key.decode()
+    if feature.draw.random() < 0.5:
+        await feature.ask("delete", partial(operator.delete, held.key), key=key)
         return
-    response = await guest.answer("revoke", partial(operator.lease_revoke, held.lease.id), key=key)
+    response = await feature.answer("revoke", partial(operator.lease_revoke, held.lease.id), key=key)
     if isinstance(response, RpcError) and response != LEASE_NOT_FOUND:
         raise response

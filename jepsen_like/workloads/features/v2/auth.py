@@ -36,21 +36,21 @@ _KINDS: Final = ("read", "write")
 _Rights = tuple[set[str], set[str]]
 
 
-async def play_access(guest: FeatureClient) -> None:
+async def play_access(feature: FeatureClient) -> None:
     """One scene."""
-    scene = _Scene(guest)
+    scene = _Scene(feature)
     async with scene.members():
         await scene.begin()
-        for _ in range(guest.draw.randrange(*_STEPS)):
-            await guest.draw.choice((scene.change_role, scene.change_role, scene.change_user, scene.look))()
+        for _ in range(feature.draw.randrange(*_STEPS)):
+            await feature.draw.choice((scene.change_role, scene.change_role, scene.change_user, scene.look))()
         await scene.look()
-    guest.later = scene.finish
+    feature.later = scene.finish
 
 
 class _Scene:
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw = guest, guest.draw
-        self.name = guest.name().replace("/", "-")
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw = feature, feature.draw
+        self.name = feature.name().replace("/", "-")
         self.directory = f"/g/{self.name}"
         self.roles: dict[str, _Rights] = {}
         self.held: set[str] = set()  # by the user, whether there is such a role or not
@@ -60,11 +60,11 @@ class _Scene:
     async def members(self) -> AsyncIterator[None]:
         """Be able to ask one member as root, and one as everybody."""
         logins = (_ROOT, _ROOT, (self.name, self.passwords[-1]), (self.name, self.passwords[-2]), None)
-        urls = self.guest.setting.endpoints
+        urls = self.feature.setting.endpoints
         one, other = (self.draw.choice(urls).removeprefix("http://").partition(":")[0] for _ in range(2))
         async with AsyncExitStack() as stack:
             self.root, self.witness, self.user, self.liar, self.nobody = [
-                await stack.enter_async_context(V2Client(self.guest.setting.world, host, login=login))
+                await stack.enter_async_context(V2Client(self.feature.setting.world, host, login=login))
                 for host, login in zip((one, *[other] * 4), logins, strict=True)
             ]
             await self._catch_up(self.root)
@@ -82,11 +82,11 @@ class _Scene:
 
     async def _ask(self, f: str, call: Callable[[], Awaitable[T]], key: str) -> T:
         async def in_time() -> T:
-            with self.guest.clock.timeout(_CALL_SECONDS):
+            with self.feature.clock.timeout(_CALL_SECONDS):
                 return await call()
             raise OutcomeUnknown("no answer in time")
 
-        return await self.guest.ask(f, in_time, key=key)
+        return await self.feature.ask(f, in_time, key=key)
 
     async def page(self, method: str, path: str, **fields: Any) -> tuple[int, Any]:
         """A request about users or roles, as root."""
@@ -100,7 +100,7 @@ class _Scene:
     async def expect(self, wanted: int, method: str, path: str, **fields: Any) -> Any:
         """As ``page``, with a status that is known; what the answer says."""
         status, found = await self.page(method, path, **fields)
-        self.guest.same(f"the status of {method} {path} {fields}", status, wanted)
+        self.feature.same(f"the status of {method} {path} {fields}", status, wanted)
         return found
 
     async def begin(self) -> None:
@@ -157,14 +157,14 @@ class _Scene:
     async def look(self) -> None:
         """All is told as it was made."""
         for name, rights in self.roles.items():
-            self.guest.same(
+            self.feature.same(
                 f"role {name}", _rights_in(await self.expect(_OK, "GET", f"roles/{name}")), rights
             )
         there = self.held <= set(self.roles)
         found = await self.expect(_OK if there else _UNKNOWN, "GET", f"users/{self.name}")
         if there:
             told = {role["role"]: _rights_in(role) for role in found.get("roles") or ()}
-            self.guest.same("the user's roles", told, {name: self.roles[name] for name in self.held})
+            self.feature.same("the user's roles", told, {name: self.roles[name] for name in self.held})
 
     # -- what they allow --------------------------------------------------------------------------
 
@@ -194,7 +194,7 @@ class _Scene:
         if switch != {"enabled": True}:
             raise Indeterminate("requests were not checked")
         for what, found, wanted in tried:
-            self.guest.same(f"whether somebody may {what}", found, wanted)
+            self.feature.same(f"whether somebody may {what}", found, wanted)
         await self.expect(_OK, "DELETE", "enable")
         await self.expect(_OK, "DELETE", f"users/{self.name}")
 

@@ -22,8 +22,8 @@ CALL_SECONDS: Final = 2.0
 class AnyMember:
     """What scenes of API 2 ask with."""
 
-    def __init__(self, guest: FeatureClient) -> None:
-        self.guest, self.draw = guest, guest.draw
+    def __init__(self, feature: FeatureClient) -> None:
+        self.feature, self.draw = feature, feature.draw
         self.clients: list[V2Client] = []  # of each member
 
     @asynccontextmanager
@@ -31,24 +31,24 @@ class AnyMember:
         """Be able to ask every member."""
         async with AsyncExitStack() as stack:
             self.clients = [
-                await stack.enter_async_context(self._client(url)) for url in self.guest.setting.endpoints
+                await stack.enter_async_context(self._client(url)) for url in self.feature.setting.endpoints
             ]
             yield
 
     @asynccontextmanager
     async def waiting(self, path: str, **fields: str | int) -> AsyncIterator[V2Client]:
         """Wait for changes at any member, through a connection on which nothing else is asked."""
-        async with self._client(self.draw.choice(self.guest.setting.endpoints)) as client:
+        async with self._client(self.draw.choice(self.feature.setting.endpoints)) as client:
             begin = partial(client.begin, "GET", path, wait="true", **fields)
-            await self.guest.ask("wait", partial(self.within, begin), key=path)
+            await self.feature.ask("wait", partial(self.within, begin), key=path)
             yield client
 
     def _client(self, url: str) -> V2Client:
-        return V2Client(self.guest.setting.world, url.removeprefix("http://").partition(":")[0])
+        return V2Client(self.feature.setting.world, url.removeprefix("http://").partition(":")[0])
 
     async def within(self, call: Callable[[], Awaitable[T]]) -> T:
         """What comes of a call in time."""
-        with self.guest.clock.timeout(CALL_SECONDS):
+        with self.feature.clock.timeout(CALL_SECONDS):
             return await call()
         raise OutcomeUnknown("no answer in time")
 
@@ -62,4 +62,4 @@ class AnyMember:
                 raise OutcomeUnknown(str(reply.body))
             return reply
 
-        return await self.guest.ask(method, call, key=path, value=str(fields) if fields else None)
+        return await self.feature.ask(method, call, key=path, value=str(fields) if fields else None)

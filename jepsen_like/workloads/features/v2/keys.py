@@ -35,28 +35,28 @@ class _Node(msgspec.Struct, frozen=True):
     modified: int
 
 
-async def play_tree(guest: FeatureClient) -> None:
+async def play_tree(feature: FeatureClient) -> None:
     """One scene."""
-    if not guest.last and guest.draw.random() < _USERS:
-        await play_access(guest)
+    if not feature.last and feature.draw.random() < _USERS:
+        await play_access(feature)
         return
-    tree = _Tree(guest)
+    tree = _Tree(feature)
     async with tree.members():
         await tree.put("", None)
-        for _ in range(guest.draw.randrange(*_STEPS)):
+        for _ in range(feature.draw.randrange(*_STEPS)):
             await tree.step()
-        if guest.last:
+        if feature.last:
             await tree.lose_directory()
         await tree.look()
-    guest.later = tree.finish
+    feature.later = tree.finish
 
 
 class _Tree(AnyMember):
     """The model, and the calls that change both."""
 
-    def __init__(self, guest: FeatureClient) -> None:
-        super().__init__(guest)
-        self.root = "/" + guest.name()
+    def __init__(self, feature: FeatureClient) -> None:
+        super().__init__(feature)
+        self.root = "/" + feature.name()
         self.nodes: dict[str, _Node] = {}
         self.told: list[dict[str, Any]] = []  # what changed, as it was answered
         self.index = 0
@@ -96,16 +96,16 @@ class _Tree(AnyMember):
         return 0
 
     def refuse(self, reply: V2Reply, code: int, what: str) -> None:
-        self.guest.same(f"the refusal of {what}", reply.body.get("errorCode"), code)
+        self.feature.same(f"the refusal of {what}", reply.body.get("errorCode"), code)
 
     def learn(self, reply: V2Reply, action: str, path: str, before: dict[str, Any] | None) -> None:
         """A change was answered: it is the newest, and tells of the node as it is and was."""
-        self.guest.must(reply.index > self.index, f"index {reply.index} came after {self.index}")
+        self.feature.must(reply.index > self.index, f"index {reply.index} came after {self.index}")
         self.index = reply.index
         wanted: dict[str, Any] = {"action": action, "node": self.shown(path)}
         if before is not None:
             wanted["prevNode"] = before
-        self.guest.same(f"{action} {path}", reply.body, wanted)
+        self.feature.same(f"{action} {path}", reply.body, wanted)
         self.told.append(reply.body)
 
     # -- steps ------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class _Tree(AnyMember):
             value, created = None if node.value is None else value or "", node.created
         self.nodes[path] = _Node(value, created, reply.index)
         action = {"": "set", "true": "update", "false": "create"}[exist]
-        self.guest.same(f"the status of {what}", reply.status, 200 if before else 201)
+        self.feature.same(f"the status of {what}", reply.status, 200 if before else 201)
         self.learn(reply, action, path, before)
         if node is not None and node.value is None:  # etcd tells of a new index, and keeps the old one
             self.nodes[path] = node
@@ -211,10 +211,10 @@ class _Tree(AnyMember):
         wanted.pop("value", None)
         for one in [one for one in self.nodes if one == path or one.startswith(f"{path}/")]:
             del self.nodes[one]
-        self.guest.same(
+        self.feature.same(
             f"{action} {path}", reply.body, {"action": action, "node": wanted, "prevNode": before}
         )
-        self.guest.must(reply.index > self.index, f"index {reply.index} came after {self.index}")
+        self.feature.must(reply.index > self.index, f"index {reply.index} came after {self.index}")
         self.index = reply.index
         self.told.append(reply.body)
 
@@ -252,7 +252,9 @@ class _Tree(AnyMember):
         if self.root not in self.nodes:
             raise Indeterminate("the scene has deleted its directory")
         reply = await self.ask("GET", self.root, recursive="true", sorted="true", quorum="true")
-        self.guest.same("everything", reply.body, {"action": "get", "node": self.shown(self.root, inside=99)})
+        self.feature.same(
+            "everything", reply.body, {"action": "get", "node": self.shown(self.root, inside=99)}
+        )
 
     async def lose_directory(self) -> None:
         """Who waits for a key is told when the directory goes that it is in: deleted, or at its end."""
@@ -265,33 +267,35 @@ class _Tree(AnyMember):
         async with self.waiting(f"{path}/key", waitIndex=self.index + 1) as waiting:
             if ends:
                 reply = await self.ask("PUT", path, dir="true", prevExist="true", ttl=1)
-                self.guest.same("the status of a new TTL", reply.status, 200)
+                self.feature.same("the status of a new TTL", reply.status, 200)
                 self.told.append(reply.body)
             else:
                 await self.remove(inner, {"recursive": "true"})
-            told = await self.guest.ask("told", partial(self._hear, waiting), key=path)
+            told = await self.feature.ask("told", partial(self._hear, waiting), key=path)
         if told is None:
             raise Indeterminate("the member got a snapshot, and sent away who waited")
         if ends:
             self._ended(path, told.body)
         else:
-            self.guest.same("what who waits below is told", told.body, self.told[-1])
+            self.feature.same("what who waits below is told", told.body, self.told[-1])
 
     async def _hear(self, waiting: V2Client) -> V2Reply | None:
         """The next event; when nothing is broken there must be one."""
         told: list[V2Reply | None] = []
-        with self.guest.clock.timeout(_LAST_SECONDS if self.guest.last else CALL_SECONDS):
+        with self.feature.clock.timeout(_LAST_SECONDS if self.feature.last else CALL_SECONDS):
             told.append(await waiting.next())
         if not told:
-            self.guest.must(not self.guest.last, "who waits was not told that the directory is gone")
+            self.feature.must(not self.feature.last, "who waits was not told that the directory is gone")
             raise OutcomeUnknown("no event in time")
         return told[0]
 
     def _ended(self, path: str, change: dict[str, Any]) -> None:
         """A directory's time was over."""
         node = change["node"]
-        self.guest.same("what ends", (change["action"], node["key"], node.get("dir")), ("expire", path, True))
-        self.guest.must(_index(change) > _index(self.told[-1]), f"{change} came after {self.told[-1]}")
+        self.feature.same(
+            "what ends", (change["action"], node["key"], node.get("dir")), ("expire", path, True)
+        )
+        self.feature.must(_index(change) > _index(self.told[-1]), f"{change} came after {self.told[-1]}")
         self.index = _index(change)
         self.told.append(change)
         for one in [one for one in self.nodes if one == path or one.startswith(f"{path}/")]:
@@ -304,11 +308,11 @@ class _Tree(AnyMember):
             await self.put(inner, self._value())
             if len(self.told) == known or not _is_told(self.told[-1]):
                 return
-            told = await self.guest.ask("told", partial(self.within, waiting.next), key=self.root)
+            told = await self.feature.ask("told", partial(self.within, waiting.next), key=self.root)
         if told is None:
             raise Indeterminate("the member got a snapshot, and sent away who waited")
         news = (one for one in self.told if _is_told(one) and _index(one) > told.index)
-        self.guest.same("what who waits is told", told.body, next(news, None))  # a member may be behind
+        self.feature.same("what who waits is told", told.body, next(news, None))  # a member may be behind
 
     async def watch_again(self) -> None:
         """Each change that is not hidden is told once, in order, from the first that is still known."""
@@ -321,7 +325,7 @@ class _Tree(AnyMember):
             if reply.body.get("errorCode") == _GONE:
                 after = 0  # the next one may be there
                 continue
-            self.guest.same(f"the change after index {after}", reply.body, change)
+            self.feature.same(f"the change after index {after}", reply.body, change)
             after = index + 1
 
 

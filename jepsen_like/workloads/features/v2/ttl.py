@@ -49,24 +49,24 @@ class _Life(msgspec.Struct):
         self.early, self.late = min(early, self.early_in_doubt), max(late, self.late_in_doubt)
 
 
-async def play_ttls(guest: FeatureClient) -> None:
+async def play_ttls(feature: FeatureClient) -> None:
     """One scene; the last one is the end of what there is."""
-    if guest.last and guest.judged:
+    if feature.last and feature.judged:
         return
-    keys = _Keys(guest)
+    keys = _Keys(feature)
     async with keys.members():
         for number in range(_KEYS):
             await keys.make(number)
-        for _ in range(guest.draw.randrange(*_CHANGES)):
+        for _ in range(feature.draw.randrange(*_CHANGES)):
             await keys.change()
-            await guest.clock.sleep(guest.draw.random() * _PAUSE_SECONDS)
-    guest.later = keys.finish
+            await feature.clock.sleep(feature.draw.random() * _PAUSE_SECONDS)
+    feature.later = keys.finish
 
 
 class _Keys(AnyMember):
-    def __init__(self, guest: FeatureClient) -> None:
-        super().__init__(guest)
-        self.root = "/" + guest.name()
+    def __init__(self, feature: FeatureClient) -> None:
+        super().__init__(feature)
+        self.root = "/" + feature.name()
         self.lives: dict[str, _Life] = {}
 
     async def make(self, number: int) -> None:
@@ -85,9 +85,9 @@ class _Keys(AnyMember):
 
     async def _tell(self, path: str, ttl: int, fields: dict[str, str]) -> None:
         """Say how long a key is to live; 0: for good."""
-        asked, life = self.guest.now, self.lives[path]
-        early = asked + ttl * (1 - self.guest.fast_clocks) if ttl else inf
-        late = self.guest.now + ttl + _BOUND_SECONDS if ttl else inf
+        asked, life = self.feature.now, self.lives[path]
+        early = asked + ttl * (1 - self.feature.fast_clocks) if ttl else inf
+        late = self.feature.now + ttl + _BOUND_SECONDS if ttl else inf
         try:
             reply = await self.ask("PUT", path, **fields, **({"ttl": ttl} if ttl else {}))
         except Indeterminate:  # it may be done, or may yet be
@@ -96,26 +96,26 @@ class _Keys(AnyMember):
         if reply.body.get("errorCode") == _NOT_FOUND:
             self._may_be_gone(path)
             return
-        self.guest.must(reply.status < 300, f"PUT {path} {fields} was refused: {reply.body}")
-        life.lasts(early, late + self.guest.now - asked)
+        self.feature.must(reply.status < 300, f"PUT {path} {fields} was refused: {reply.body}")
+        life.lasts(early, late + self.feature.now - asked)
 
     def _may_be_gone(self, path: str) -> None:
-        left = self.lives[path].early - self.guest.now
-        self.guest.must(self.guest.leaping or left <= 0, f"{path} is gone {left:.3f} s before its time")
+        left = self.lives[path].early - self.feature.now
+        self.feature.must(self.feature.leaping or left <= 0, f"{path} is gone {left:.3f} s before its time")
 
     async def finish(self) -> None:
         """Nothing has ended early; in the end, wait until all should have ended."""
-        if self.guest.last:
+        if self.feature.last:
             ends = [life.late for life in self.lives.values() if life.late < inf]
-            left = max([_BOUND_SECONDS, *(end - self.guest.now for end in ends)])
-            await self.guest.clock.sleep(min(left, _PATIENCE_SECONDS))
+            left = max([_BOUND_SECONDS, *(end - self.feature.now for end in ends)])
+            await self.feature.clock.sleep(min(left, _PATIENCE_SECONDS))
         async with self.members():
-            asked = self.guest.now
+            asked = self.feature.now
             reply = await self.ask("GET", self.root, quorum="true")
         there = {node["key"] for node in (reply.body.get("node") or {}).get("nodes", ())}
         for path, life in self.lives.items():
             late = asked - life.late
             if path not in there:
                 self._may_be_gone(path)
-            elif self.guest.last and not self.guest.leaping:
-                self.guest.must(late <= 0, f"{path} is there still, {late:.3f} s too long")
+            elif self.feature.last and not self.feature.leaping:
+                self.feature.must(late <= 0, f"{path} is there still, {late:.3f} s too long")

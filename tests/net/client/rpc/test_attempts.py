@@ -16,8 +16,8 @@ END_AND_LEAVE = RetryDecision(leave=True, give_up=True)
 LOG_IN = RetryDecision(log_in=True)
 
 
-def begun(repeatable: bool = False) -> RetryState:
-    attempts = RetryState("/a/B", b"", repeatable)
+def begun(idempotent: bool = False) -> RetryState:
+    attempts = RetryState("/a/B", b"", idempotent)
     attempts.begin()
     return attempts
 
@@ -37,8 +37,8 @@ def begun(repeatable: bool = False) -> RetryState:
 def test_reads_are_tried_elsewhere_and_writes_only_when_nobody_looked_at_them(
     error: TercetError, read: RetryDecision, write: RetryDecision
 ) -> None:
-    assert begun(repeatable=True).judge(error, has_token=False) == read
-    assert begun(repeatable=False).judge(error, has_token=False) == write
+    assert begun(idempotent=True).judge(error, has_token=False) == read
+    assert begun(idempotent=False).judge(error, has_token=False) == write
 
 
 def test_what_a_learner_does_not_serve_is_asked_of_others_a_few_times() -> None:

@@ -480,7 +480,8 @@ def test_responses_are_cut_between_revisions_only(rows: list[tuple[int, int]], l
 
 
 def test_a_watch_without_a_start_begins_after_the_revision_that_its_creation_names() -> None:
-    """Revision 0 means "from now" in etcd's API, so "now" must be told: who resumes begins there (B34)."""
+    """Revision 0 means "from now" in etcd's API, so "now" must be told: who resumes begins there
+    (watch-resumes-from-now)."""
 
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         desk.put(b"k", b"before")

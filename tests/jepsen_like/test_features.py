@@ -1,4 +1,4 @@
-"""Guests stand what the shipped code answers, and find what it must not."""
+"""Features stand what the shipped code answers, and find what it must not."""
 
 from collections.abc import Callable
 from math import inf
@@ -22,8 +22,8 @@ from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.locks import keys_only_without_lease
 from tercet.jepsen_like.workloads.features import leases
-from tercet.jepsen_like.workloads.features.registry import GUESTS, faults_for
-from tercet.jepsen_like.workloads.features.v2 import keys as guests_tree
+from tercet.jepsen_like.workloads.features.registry import FEATURES, faults_for
+from tercet.jepsen_like.workloads.features.v2 import keys as features_tree
 from tercet.jepsen_like.workloads.features.v2 import ttl
 from tercet.net.background.compactor import Compactor
 from tercet.net.background.lease_expiry import LeaseExpirer
@@ -44,11 +44,11 @@ from tercet.sim.faults.catalog import Fault
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
 
 
-def visit(guest: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3) -> tuple[RunResult, Record]:
+def visit(feature: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3) -> tuple[RunResult, Record]:
     return run_plan(
         Plan(
-            seed=seed, nodes=nodes, seconds=seconds, profile="register", guests=(guest,), clients=3,
-            pause_ms=2000, schedule=faults_for((guest,), FAULTS.get(guest, ()), seconds),
+            seed=seed, nodes=nodes, seconds=seconds, profile="register", features=(feature,), clients=3,
+            pause_ms=2000, schedule=faults_for((feature,), FAULTS.get(feature, ()), seconds),
         )
     )  # fmt: skip
 
@@ -110,27 +110,27 @@ def _keep_what_is_prepared(patch: pytest.MonkeyPatch) -> None:
 
 #: Where one has to meet another, or wait until somebody may be refused.
 SECONDS = {
-    "contests": 9.0, "leases": 6.0, "past": 6.0, "permissions": 6.0, "signed-tokens": 8.0, "tokens": 8.0,
+    "lock": 9.0, "leases": 6.0, "auto-compaction": 6.0, "permissions": 6.0, "signed-tokens": 8.0, "tokens": 8.0,
     "upgrades": 7.0,
 }  # fmt: skip
 
-#: By guest, a mistake that it must find.
+#: By feature, a mistake that it must find.
 MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
-    "api-2": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
-    "contests": lambda patch: patch.setattr(WaitQueue, "_before", nobody),
-    "hearsay": _join_any_round,
+    "v2-keys": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
+    "lock": lambda patch: patch.setattr(WaitQueue, "_before", nobody),
+    "stale-read": _join_any_round,
     "leases": lambda patch: patch.setattr(Lessor, "detach", lambda *_: None),
-    "library": lambda patch: patch.setattr(Key, "missing", Key.exists),
+    "client-api": lambda patch: patch.setattr(Key, "missing", Key.exists),
     "machines": lambda patch: patch.setattr(Table, "__reversed__", Table.__iter__),
     "members": lambda patch: patch.setattr(Members, "_refuse_known_urls", lambda *_, **__: None),
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
-    "past": lambda patch: patch.setattr(Compactor, "_compact", nobody),
+    "auto-compaction": lambda patch: patch.setattr(Compactor, "_compact", nobody),
     "permissions": _look_at_first_keys,
     "queues": lambda patch: patch.setattr(
         LockHandle, "is_held", lambda held: Compare.version(held.key, "=", 0)
     ),
-    "readers": _forget_pins,
-    "rush": lambda patch: patch.setattr(compare, "_range_holds", _holds_never),
+    "large-range": _forget_pins,
+    "heavy-writes": lambda patch: patch.setattr(compare, "_range_holds", _holds_never),
     "signed-tokens": lambda patch: patch.setattr(watch, "_RENEWALS_MAX", 0),
     "tokens": lambda patch: patch.setattr(RpcClient, "lacks_token", lambda *_: False),
     "ttls": lambda patch: patch.setattr(V2Expiry, "_follow", lambda *_: None),
@@ -139,23 +139,23 @@ MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 }
 
 
-def test_every_guest_has_a_mistake_to_find() -> None:
-    assert sorted(MISTAKES) == sorted(GUESTS)
+def test_every_feature_has_a_mistake_to_find() -> None:
+    assert sorted(MISTAKES) == sorted(FEATURES)
 
 
-@pytest.mark.parametrize("guest", sorted(MISTAKES))
-def test_a_guest_finds_a_mistake_in_what_it_uses(guest: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the first run or a later one: not every guest comes by it each time."""
-    MISTAKES[guest](monkeypatch)
-    runs = (visit(guest, SECONDS.get(guest, 3.0), seed) for seed in range(3, 13))
+@pytest.mark.parametrize("feature", sorted(MISTAKES))
+def test_a_feature_finds_a_mistake_in_what_it_uses(feature: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the first run or a later one: not every feature comes by it each time."""
+    MISTAKES[feature](monkeypatch)
+    runs = (visit(feature, SECONDS.get(feature, 3.0), seed) for seed in range(3, 13))
     outcome, record = next(run for run in runs if run[0].verdict != "valid")
-    assert (outcome.verdict, outcome.checker) == ("invalid", guest), outcome.reason
+    assert (outcome.verdict, outcome.checker) == ("invalid", feature), outcome.reason
     assert outcome.reason.startswith(record.verdict.core[-1].error), "whatever else is wrong, too"
 
 
 @pytest.mark.parametrize("mutation", ["apply-depends-on-clock", "set-order-per-member"])
 def test_the_machines_workload_finds_a_result_that_depends_on_the_member(mutation: str) -> None:
-    plan = Plan(seed=3, seconds=2.0, clients=1, schedule=(), guests=("machines",), mutation=mutation)
+    plan = Plan(seed=3, seconds=2.0, clients=1, schedule=(), features=("machines",), mutation=mutation)
     outcome, _ = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "machines"), outcome.reason
 
@@ -167,13 +167,13 @@ def test_a_past_that_members_forget_too_early_is_missed(monkeypatch: pytest.Monk
         return await compact(compactor, compactor._member.machine.revision)
 
     monkeypatch.setattr(Compactor, "_compact", compact_all)
-    outcomes = (visit("past", 6.0, seed)[0] for seed in range(3, 13))
+    outcomes = (visit("auto-compaction", 6.0, seed)[0] for seed in range(3, 13))
     assert any("were to be kept" in one.reason for one in outcomes)
 
 
 def test_who_waits_at_the_only_member_is_told() -> None:
     """What is asked of it meanwhile takes another connection."""
-    outcome, _ = visit("api-2", nodes=1)
+    outcome, _ = visit("v2-keys", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
 
 
@@ -193,8 +193,8 @@ def test_what_was_deleted_at_the_compacted_revision_is_told(monkeypatch: pytest.
 
     events_in_pages = Store.events_in_pages
     monkeypatch.setattr(Store, "events_in_pages", forget_deletions)
-    outcome, _ = visit("readers")
-    assert outcome.checker == "readers"
+    outcome, _ = visit("large-range")
+    assert outcome.checker == "large-range"
     assert "what a watch from" in outcome.reason
 
 
@@ -237,9 +237,9 @@ def test_all_that_a_transaction_reads_is_of_one_revision(monkeypatch: pytest.Mon
         return await read(transaction, start, end)
 
     monkeypatch.setattr(Transaction, "_read", read_the_newest)
-    outcomes = (visit("library", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (visit("client-api", seed=seed)[0] for seed in range(3, 13))
     outcome = next(one for one in outcomes if one.verdict != "valid")
-    assert outcome.checker == "library"
+    assert outcome.checker == "client-api"
     assert "in one transaction" in outcome.reason or "read together" in outcome.reason
 
 
@@ -250,12 +250,12 @@ def test_what_a_transaction_writes_of_a_range_was_there_at_commit(monkeypatch: p
         "_unchanged",
         lambda own, span, _: [Compare.mod_revision(span[0], "<", own._revision + 1, span[1])],
     )
-    outcomes = (visit("library", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (visit("client-api", seed=seed)[0] for seed in range(3, 13))
     assert any("what a transaction wrote of a range" in one.reason for one in outcomes)
 
 
 @pytest.mark.parametrize(
-    ("owner", "farewell"), [(LockQueue, "_withdraw"), (lease, "_say_goodbye")], ids=["service", "library"]
+    ("owner", "farewell"), [(LockQueue, "_withdraw"), (lease, "_say_goodbye")], ids=["service", "client-api"]
 )
 def test_who_gives_up_waiting_leaves_the_line(
     owner: object, farewell: str, monkeypatch: pytest.MonkeyPatch
@@ -264,7 +264,7 @@ def test_who_gives_up_waiting_leaves_the_line(
         return True
 
     monkeypatch.setattr(owner, farewell, keep_lease if owner is lease else lambda *_: None)
-    outcomes = (visit("contests", seed=seed)[0] for seed in range(3, 13))
+    outcomes = (visit("lock", seed=seed)[0] for seed in range(3, 13))
     assert any("behind one who gave up is not let in" in one.reason for one in outcomes)
 
 
@@ -278,21 +278,21 @@ def test_who_gives_up_waiting_leaves_the_line(
 )
 def test_lock_workload_finds_planted_bug(mutation: str, symptom: str) -> None:
     with MUTATIONS[mutation].apply():
-        assert any(symptom in visit("contests", seed=seed)[0].reason for seed in range(3, 13))
+        assert any(symptom in visit("lock", seed=seed)[0].reason for seed in range(3, 13))
 
 
 def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
     with keys_only_without_lease():
-        outcome, _ = run_plan(Plan(seed=3, seconds=3.0, guests=("contests", "queues"), schedule=()))
+        outcome, _ = run_plan(Plan(seed=3, seconds=3.0, features=("lock", "queues"), schedule=()))
     assert outcome.verdict == "valid", outcome.reason
 
 
 def test_roles_of_api_2_allow_what_they_say(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guests_tree, "_USERS", 1.0)
-    assert visit("api-2")[0].verdict == "valid"
+    monkeypatch.setattr(features_tree, "_USERS", 1.0)
+    assert visit("v2-keys")[0].verdict == "valid"
     monkeypatch.setattr(auth, "_covers", lambda pattern, key, **_: key.startswith(pattern.rstrip("*")))
-    outcome, _ = visit("api-2")
-    assert outcome.checker == "api-2"
+    outcome, _ = visit("v2-keys")
+    assert outcome.checker == "v2-keys"
     assert "whether somebody may" in outcome.reason
 
 
@@ -304,7 +304,7 @@ def test_who_waits_at_a_member_that_is_behind_is_told_of_what_came_before(seed: 
             seed=seed,
             seconds=3.0,
             profile="register",
-            guests=("api-2",),
+            features=("v2-keys",),
             clients=1,
             pause_ms=2000,
             schedule=behind,
@@ -313,15 +313,15 @@ def test_who_waits_at_a_member_that_is_behind_is_told_of_what_came_before(seed: 
     assert outcome.verdict == "valid", outcome.reason
 
 
-@pytest.mark.parametrize(("guest", "seed"), [("contests", 3), ("queues", 7)])
-def test_clocks_that_leap_end_leases_and_accuse_nobody(guest: str, seed: int) -> None:
+@pytest.mark.parametrize(("feature", "seed"), [("lock", 3), ("queues", 7)])
+def test_clocks_that_leap_end_leases_and_accuse_nobody(feature: str, seed: int) -> None:
     leaps = tuple(Fault(at, "clock-leap", 0, (f"n{at // 500 % 3 + 1}",), 2500) for at in range(0, 4000, 500))
     outcome, _ = run_plan(
         Plan(
             seed=seed,
             seconds=4.0,
             profile="register",
-            guests=(guest,),
+            features=(feature,),
             clients=3,
             pause_ms=2000,
             schedule=leaps,
@@ -333,7 +333,7 @@ def test_clocks_that_leap_end_leases_and_accuse_nobody(guest: str, seed: int) ->
 def test_a_client_that_was_killed_begins_anew_as_another_one() -> None:
     faults = (Fault(500, "kill", 300, ("c2",)), Fault(500, "pause", 2000, ("c1",)))
     outcome, record = run_plan(
-        Plan(seed=4, seconds=3.0, profile="register", guests=("contests",), clients=3, schedule=faults)
+        Plan(seed=4, seconds=3.0, profile="register", features=("lock",), clients=3, schedule=faults)
     )
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.faults_fired == {"kill": 1, "pause": 1}
@@ -343,23 +343,23 @@ def test_a_client_that_was_killed_begins_anew_as_another_one() -> None:
     assert not any(1.6e9 < (one.returned or 0) < 3.4e9 for one in silent), "who stands still hears nothing"
 
 
-def test_a_guest_that_judged_nothing_makes_no_run_valid() -> None:
+def test_a_feature_that_judged_nothing_makes_no_run_valid() -> None:
     _, record = visit("leases", 0.5)
     assert record.verdict.verdict == "valid", record.verdict.reason
     idle = [one for one in record.history.operations if one.f != "leases.judged"]
     assert check_history(msgspec.structs.replace(record.history, operations=tuple(idle))).verdict == "unknown"
 
 
-def test_a_guest_does_nothing_again_whose_outcome_is_unknown() -> None:
+def test_a_feature_does_nothing_again_whose_outcome_is_unknown() -> None:
     """Its second try would be refused for what the first has done, and it knows every answer."""
     schedule = (
-        Fault(0, "insist", 4000),
-        *(Fault(at, "late-answer", 300, (f"n{number}",), 400) for at in range(200, 4000, 600)
+        Fault(0, "client-retry", 4000),
+        *(Fault(at, "stall-after-apply", 300, (f"n{number}",), 400) for at in range(200, 4000, 600)
           for number in (1, 2, 3)),
         *(Fault(at, "kill", 200, (f"n{at // 400 % 3 + 1}",)) for at in range(300, 4000, 400)),
     )  # fmt: skip
     plan = Plan(
-        seed=14, seconds=4.0, profile="register", guests=("api-2",), clients=1, pause_ms=2000,
+        seed=14, seconds=4.0, profile="register", features=("v2-keys",), clients=1, pause_ms=2000,
         schedule=schedule,
     )  # fmt: skip
     outcome, record = run_plan(plan)
