@@ -1,44 +1,53 @@
-# Two commands do everything on a fresh machine with Python 3.11 or later and make:
-#   make cluster   a working three-member cluster on this machine
-#   make test      installs what the tests need, and runs them
-# `make help` lists the rest.
+# On a fresh machine with Python 3.11 or later and make:
+#   make cluster   start a local three-member cluster
+#   make test      install the test dependencies and run all tests
+# `make help` lists the other targets.
 
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 TOOLS := .tools
-# Processes that run the tests side by side.
+# Number of parallel test processes.
 WORKERS ?= 2
 DEBIAN_PACKAGES := etcd-server etcd-client nghttp2-client chromium postgresql golang-go golang-etcd-server-dev prometheus curl iproute2
 PROGRAMS := etcd etcdctl h2load chromium node npm psql prometheus curl ip
-# What etcd's own suite is built from: Debian's sources, with the compiler of their time.
+# etcd's test suite is built from Debian's sources with Debian's Go compiler.
 FILES := /usr/lib/go/bin/go /usr/share/gocode/src/go.etcd.io/etcd
 # etcd releases that the client is tested against, in addition to Debian's 3.4.
 ETCD_35 := 3.5.36
 ETCD_36 := 3.6.17
 ETCD_37 := 3.7.4
 
-.PHONY: help install cluster test check lint types unit client-matrix debian tools bench zoo etcd-suite proto clean
+.PHONY: help install cluster fast test docs check lint types unit client-matrix debian tools bench zoo etcd-suite proto clean
 
 help:
-	@echo "make install   install into .venv; then: . .venv/bin/activate"
-	@echo "make cluster   install and run a three-member cluster: clients 2379, 22379, 32379"
-	@echo "make test      install what the tests need, then lint, type-check and test"
-	@echo "make check     lint and types only"
-	@echo "make unit      the tests only; PYTEST_ARGS='-k wal' picks some, WORKERS=1 runs them one by one"
-	@echo "make client-matrix  the client's tests against Tercet and etcd 3.4, 3.5, 3.6 and 3.7"
-	@echo "make bench     etcd and Tercet side by side"
-	@echo "make zoo       plant every known bug, find it, shrink it, replay it"
-	@echo "make etcd-suite  etcd's own end-to-end tests; SUITE_ARGS='--ctl ours' tries tercetctl, too"
-	@echo "make proto     regenerate the protobuf modules"
-	@echo "make clean     remove what the other targets made (data of clusters stays)"
+	@echo "make install        install into .venv; then run: . .venv/bin/activate"
+	@echo "make cluster        run a three-member cluster on client ports 2379, 22379 and 32379"
+	@echo "make fast           lint and the quick tests: Python only, under a minute"
+	@echo "make test           install all test dependencies, then lint, type-check, build the docs and test"
+	@echo "make check          lint and type-check only"
+	@echo "make unit           run tests only; select with PYTEST_ARGS='-k wal' or PYTEST_ARGS='-m sim'"
+	@echo "make docs           build the documentation site into build/site"
+	@echo "make client-matrix  run the client tests against Tercet and etcd 3.4, 3.5, 3.6 and 3.7"
+	@echo "make bench          benchmark Tercet and etcd side by side"
+	@echo "make zoo            plant each known bug, then find, shrink and replay it"
+	@echo "make etcd-suite     run etcd's end-to-end tests; SUITE_ARGS='--ctl ours' uses tercetctl"
+	@echo "make proto          regenerate the protobuf modules"
+	@echo "make clean          remove build products and tools; cluster data is kept"
 
 install: $(VENV)/.run-installed
 
 cluster: $(VENV)/.run-installed
 	@exec $(BIN)/tercet cluster $(CLUSTER_ARGS)
 
-test: $(VENV)/.dev-installed debian tools check unit
+test: $(VENV)/.dev-installed debian tools check docs unit
+
+fast: $(VENV)/.dev-installed
+	$(BIN)/ruff check .
+	$(BIN)/pytest -q -n $(WORKERS) -m 'not (sim or e2e or slow)' tests/core tests/net $(PYTEST_ARGS)
+
+docs: $(VENV)/.dev-installed
+	$(BIN)/mkdocs build
 
 check: lint types
 
@@ -64,20 +73,20 @@ zoo: $(VENV)/.run-installed
 
 $(VENV)/bin/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "need Python 3.11 or later; name one with: make PYTHON=python3.12 ..." >&2; exit 1; }
+		{ echo "need Python 3.11 or later; select one with: make PYTHON=python3.12 ..." >&2; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.run-installed: pyproject.toml | $(VENV)/bin/python
 	@echo "installing into $(VENV) ..."
-	@$(BIN)/python -m pip install --disable-pip-version-check -e . >$(VENV)/install.log 2>&1 || { cat $(VENV)/install.log; exit 1; }
+	@$(BIN)/python -m pip install --disable-pip-version-check -e '.[testing]' >$(VENV)/install.log 2>&1 || { cat $(VENV)/install.log; exit 1; }
 	@touch $@
 
 $(VENV)/.dev-installed: pyproject.toml | $(VENV)/bin/python
-	@echo "installing into $(VENV), with what the tests need ..."
+	@echo "installing into $(VENV), with the test dependencies ..."
 	@$(BIN)/python -m pip install --disable-pip-version-check -e '.[dev]' >$(VENV)/install.log 2>&1 || { cat $(VENV)/install.log; exit 1; }
 	@touch $@ $(VENV)/.run-installed
 
-# Real etcd, its command line, h2load and a browser: installed when root, named otherwise.
+# Install etcd, etcdctl, h2load and a browser when run as root; otherwise print the command.
 debian:
 	@missing=; for program in $(PROGRAMS); do command -v $$program >/dev/null || missing="$$missing $$program"; done; \
 	for file in $(FILES); do test -e $$file || missing="$$missing $$file"; done; \
@@ -90,7 +99,7 @@ debian:
 		echo "  apt-get install $$packages"; \
 	fi
 
-# Clients of other languages, each in a folder of its own: their dependencies must not meet ours.
+# Third-party etcd clients, each in its own directory to isolate its dependencies.
 tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/node/.installed $(TOOLS)/browser/.installed \
 	$(TOOLS)/node-etcd/.installed $(TOOLS)/vip-manager/.installed $(TOOLS)/bin/etcd37
 
@@ -112,7 +121,7 @@ $(TOOLS)/node/.installed:
 		mkdir -p $(TOOLS)/node && npm install --silent --no-audit --no-fund --prefix $(TOOLS)/node etcd3@1.1.2 && touch $@; \
 	fi
 
-# Its few lines of C are there ready-made; nothing is to be compiled.
+# The package includes its native module prebuilt, so its install scripts are not needed.
 $(TOOLS)/node-etcd/.installed:
 	@if command -v npm >/dev/null; then \
 		mkdir -p $(TOOLS)/node-etcd && npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(TOOLS)/node-etcd \
@@ -126,7 +135,7 @@ $(TOOLS)/vip-manager/.installed:
 			dpkg -x vip-manager_*.deb . && touch .installed || echo "no vip-manager: its test is skipped"; \
 	fi
 
-# Python for browsers, for the pages that answer "what if?" by themselves.
+# Pyodide, for exported pages that run "what if?" branches in the browser.
 $(TOOLS)/browser/.installed: | $(VENV)/.dev-installed
 	@if command -v npm >/dev/null; then $(BIN)/python -m tercet.reports.player.pyodide_bundle $(TOOLS)/browser && touch $@; fi
 

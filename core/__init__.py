@@ -1,5 +1,5 @@
-"""The pure core: state transitions without clock, chance or I/O."""
+"""The pure core: state transitions with no clock, randomness or I/O."""
 
 __all__ = ["__version__"]
 
-__version__ = "0.1.0"  # of Tercet
+__version__ = "0.1.0"

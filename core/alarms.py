@@ -1,9 +1,9 @@
-"""The alarms that members have raised, and what is refused while one is on.
+"""Active alarms and the commands that they reject.
 
 NOSPACE rejects commands that need space. Deletions and compactions still work, because they free space.
-CORRUPT rejects every command that changes keys, user state machines or the v2 store, and the grant and end of
-leases. Reads still work, as in etcd. So do commands for v3 users, members and alarms, because an
-administrator may have to log in and replace a member before disarming the alarm.
+CORRUPT rejects every command that changes keys, user state machines or the v2 store, and lease grants,
+revocations and expirations. Reads still work, as in etcd. So do commands for v3 users, members and alarms,
+because an administrator may have to log in and replace a member before disarming the alarm.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ _V2_COMMANDS: Final = (Command.V2_WRITE, Command.V2_EXPIRE)
 
 
 class Alarm(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """An alarm that a member has raised; ``kind`` is etcd's ``AlarmType``."""
+    """An alarm raised by a member. ``kind`` is etcd's ``AlarmType``."""
 
     member: int
     kind: int
 
     @property
     def name(self) -> str:
-        """etcd's name of the kind; its number where there is none."""
+        """etcd's name for the alarm type, or its number if the type is unknown."""
         return next((name for name, number in rpc.AlarmType.items() if number == self.kind), str(self.kind))
 
 
 class Alarms:
-    """The alarms that are on.
+    """The set of active alarms.
 
     Args:
-        change: notes a row of the durable form (``Machine.change``).
+        change: Records a changed backend row (``Machine.change``).
     """
 
     def __init__(self, change: Callable[[str, bytes, bytes | None], None]) -> None:
@@ -54,11 +54,11 @@ class Alarms:
         self._change = change
 
     def load(self, key: bytes, value: bytes) -> None:
-        """Take back a row."""
+        """Load one backend row."""
         self.raised = tuple(sorted((*self.raised, Alarm(*_KEY.unpack(key)))))
 
     def handle(self, payload: bytes) -> tuple[bytes, Delta]:
-        """Carry out an ``AlarmRequest``."""
+        """Apply an ``AlarmRequest``."""
         request = rpc.AlarmRequest.FromString(payload)
         asked = Alarm(request.memberID, request.alarm)
         shown: tuple[Alarm, ...] = ()

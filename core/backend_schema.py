@@ -1,9 +1,9 @@
-"""The durable form of the state machine: rows in buckets, and how they become a machine again.
+"""The backend schema: how the state machine is stored as rows in buckets, and how it is loaded.
 
-Rows are written in batches, each together with the index of the last entry it covers, so what is on disk is
-always the state after some entry. Small things have a row each (``Machine.change``); the store's records lie
-in chunks (``mvcc.chunks``). The one row in ``meta`` says the rest: how far the rows have come, the
-configuration of the cluster there, and where the log begins that goes with them.
+Rows are committed in batches, each with the index of the last entry that it covers, so the backend always
+holds the state after some log entry. Small objects have one row each (``Machine.change``); MVCC records are
+stored in chunks (``mvcc.chunks``). The single row in ``meta`` holds the applied index, the cluster
+configuration at that index, and the base of the matching log.
 """
 
 from __future__ import annotations
@@ -46,24 +46,24 @@ META_BUCKET, META_KEY = "meta", b"state"
 
 
 class Meta(msgspec.Struct, frozen=True, array_like=True):
-    """What the rows are. Fields may only be appended."""
+    """The backend's meta row. Fields may only be appended."""
 
-    index: int  # the last entry applied
+    index: int  # the last applied entry
     term: int  # its term
-    revision: int  # of the store
+    revision: int  # the MVCC store's revision
     compacted: int
     configuration: SnapshotMeta  # as applied at ``index``, with that index and term
-    base_index: int = 0  # entries up to here are gone from the log, or may be; <= index
+    base_index: int = 0  # entries up to here may have been compacted from the log; <= index
     base_term: int = 0  # the term of that entry
-    installed: bool = False  # came as a snapshot: the log may still be an older one, which is void
+    installed: bool = False  # installed from a snapshot: the WAL may still hold an older, obsolete log
 
 
 class LoadedState(msgspec.Struct):
-    """What was on disk."""
+    """The state loaded from the backend."""
 
     machine: Machine
     chunks: ChunkMap
-    meta: Meta | None  # None: nothing
+    meta: Meta | None  # None if the backend is empty
 
 
 def encode_meta(meta: Meta) -> bytes:
@@ -89,11 +89,11 @@ def decode_meta(row: bytes) -> Meta:
 
 
 def load_members(rows: Rows) -> tuple[Meta | None, Members]:
-    """The members alone, and how far the rows have come; None: there is nothing.
+    """Load only the meta row (None if the backend is empty) and the membership.
 
     Raises:
-        Corruption: the rows make no sense.
-        UnsupportedFormat: the backend has another format version.
+        Corruption: A row is malformed.
+        UnsupportedFormat: The backend has another format version.
     """
     members, row = Members(), rows.get(META_BUCKET, META_KEY)
     meta = None if row is None else decode_meta(row)
@@ -104,15 +104,17 @@ def load_members(rows: Rows) -> tuple[Meta | None, Members]:
 
 
 def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> LoadedState:
-    """Build the machine from its rows; values stay on disk; ``store.resident`` is the caller's to connect.
+    """Build the state machine from its rows.
+
+    Values stay on disk; the caller must connect ``store.resident`` to the backend.
 
     Args:
-        custom: the classes of users' own machines.
+        custom: The definitions of user state machines.
 
     Raises:
-        Corruption: the rows make no sense.
-        UnsupportedFormat: the backend has another format version.
-        CannotApply: this build does not support the apply version of the rows.
+        Corruption: A row is malformed.
+        UnsupportedFormat: The backend has another format version.
+        CannotApply: This build does not support the apply version of the rows.
     """
     machine, chunks = Machine(custom), ChunkMap()
     row = rows.get(META_BUCKET, META_KEY)
@@ -124,7 +126,8 @@ def load_machine(rows: Rows, custom: Iterable[Definition] = ()) -> LoadedState:
             load(key, value)
     machine.changes.clear()
     gone = {key: decode_gone(row) for key, row in rows.scan(GONE_BUCKET)}
-    found: list[tuple[bytes, int, Chunk]] = []  # the key, the count, and the records if some may be unwanted
+    # Chunk key, record count, and the records if some of them may be obsolete.
+    found: list[tuple[bytes, int, Chunk]] = []
 
     def records() -> Iterator[Record]:
         for key, index in rows.scan(INDEX_BUCKET):

@@ -1,8 +1,8 @@
-"""The commands in the log: how they are written, and what comes of one.
+"""The encoding of commands in log entries, and the result of applying one.
 
-An entry's data is a header (command, proposing member, that member's sequence number) and a serialised
-protobuf request. The proposing member finds its waiting client by (member, sequence). Bodies of outcomes
-are serialised responses without field 1, the header, which the serving member puts in front.
+An entry's data is a header (command, proposing member, that member's sequence number) followed by a
+serialized protobuf request. The proposing member finds the waiting client by (member, sequence). A result
+body is a serialized response without field 1, the header, which the serving member prepends.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Command(IntEnum):
     MEMBER_ATTRIBUTES = 10
     LEASE_EXPIRE = 11
     DOWNGRADE = 12
-    MACHINE_CALL = 13  # 13 and 14: core.custom.machines
+    MACHINE_CALL = 13  # 13 and 14: core.statemachine
     MACHINES_OF_MEMBER = 14
     CAPTURE_STATE = 17  # core.state_hash
     APPLY_VERSION = 18  # core.apply_version
@@ -50,10 +50,10 @@ class Command(IntEnum):
     MEMBER_UPDATE = 47
     MEMBER_PROMOTE = 48
     V2_WRITE = 60  # core.v2.values.Write
-    V2_EXPIRE = 61  # ... and Expiry
+    V2_EXPIRE = 61  # core.v2.values.Expiry
 
 
-#: Commands that change what etcd keeps in its API 2 store, and by how many changes.
+#: Commands that modify etcd's v2 store, and how many changes each one counts as.
 COUNTED_BY_V2: Final = {
     Command.CLUSTER_VERSION: 1, Command.MEMBER_ATTRIBUTES: 1, Command.MEMBER_ADD: 1, Command.MEMBER_REMOVE: 2,
     Command.MEMBER_UPDATE: 1, Command.MEMBER_PROMOTE: 1,
@@ -61,21 +61,22 @@ COUNTED_BY_V2: Final = {
 
 
 class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What one entry did. ``member`` and ``sequence`` name the proposal, 0 and 0 for a leader's no-op."""
+    """The result of one entry. ``member`` and ``sequence`` identify the proposal; both are 0 for a no-op."""
 
     member: int
     sequence: int
-    revision: int  # of the store, after the entry
-    body: bytes = b""  # the serialised response without its header
+    revision: int  # the store's revision after the entry
+    body: bytes = b""  # the serialized response without its header
     error: RpcError | None = None
     events: Delta = ()
-    parts: tuple[bytes, ...] = ()  # a long body in pieces, to be taken in place of ``body``
+    parts: tuple[bytes, ...] = ()  # a large body in parts; replaces ``body``
 
 
-#: What the handler of a command returns: body and events, or how to come by them, a long body in parts.
+#: The result of a command handler: body and events, or a generator that computes them, with the body in
+#: parts.
 Handled: TypeAlias = tuple[bytes, Delta] | Steps[tuple[list[bytes], Delta]]
 
 
 def encode_command(kind: Command, member: int, sequence: int, payload: bytes) -> bytes:
-    """An entry's data. ``member`` and ``sequence`` are unsigned 64-bit."""
+    """Return an entry's data. ``member`` and ``sequence`` are unsigned 64-bit integers."""
     return HEADER.pack(kind, member, sequence) + payload

@@ -1,27 +1,27 @@
-"""The tree of errors: what may have happened is the first thing an error says.
+"""The exception hierarchy. An error's type says whether the operation may have taken effect.
 
-``Rejected`` is definite: the operation did not happen and will not happen. ``OutcomeUnknown`` is
-indefinite: it may have happened, may still happen, or never. ``Corruption`` says that what was stored
-cannot be trusted, so the node stops. A history marks an operation fail, info or nothing by these three.
+``Rejected`` is definite: the operation did not and will not take effect. ``OutcomeUnknown`` is indefinite: it
+may have taken effect, may do so later, or never. ``Corruption`` means that stored data cannot be trusted, so
+the node stops. A test history records the first as ``fail`` and the second as ``info``.
 """
 
 __all__ = ["CannotApply", "Corruption", "OutcomeUnknown", "Rejected", "TercetError"]
 
 
 class TercetError(Exception):
-    """Base of all errors raised on purpose.
+    """Base class of all errors that Tercet raises deliberately.
 
     Example::
 
         try:
             await db.put("greeting", "hello")
         except tercet.TercetError as error:
-            print("the cluster does not answer:", error)
+            print("the request failed:", error)
     """
 
 
 class Rejected(TercetError):
-    """The operation did not happen and will not happen; the state is as before.
+    """The operation did not and will not take effect. The state is unchanged.
 
     Example::
 
@@ -33,14 +33,14 @@ class Rejected(TercetError):
 
 
 class OutcomeUnknown(TercetError):
-    """The operation may have happened; a retry may apply it twice.
+    """The operation may have taken effect. A retry may apply it twice.
 
     Example::
 
         try:
             await db.put("orders/7", "paid")
         except tercet.OutcomeUnknown:
-            if await db.get("orders/7") != "paid":  # it may still come
+            if await db.get("orders/7") != "paid":  # the write may still be applied later
                 raise
     """
 
@@ -50,4 +50,4 @@ class CannotApply(TercetError):
 
 
 class Corruption(TercetError):
-    """Stored bytes cannot be trusted; the node must stop and say which file and offset."""
+    """Stored data cannot be trusted. The node must stop and report the file and offset."""

@@ -1,12 +1,12 @@
-"""``--force-new-cluster``: one survivor's log becomes the log of a cluster of one.
+"""``--force-new-cluster``: turn one surviving member's log into the log of a single-member cluster.
 
-When most members are gone for good nobody can commit anything, and so nobody can remove them either. The
-operator, who alone can know that, has the survivor do what a majority would do: the changes that remove all
-others are appended to its log and counted as committed. The survivor keeps everything in its log, committed
-or not: an entry may have been acknowledged without this member's knowledge. The new entries have a term of
-their own, so that the removed, should they come back, hold nothing that looks like them.
+After a permanent loss of quorum, no entry can commit, including one that removes the lost members. Only the
+operator can know that the loss is permanent. The survivor then appends configuration changes that remove all
+other members and marks them committed. The new entries get a new term, so they cannot match any entry of a
+removed member that comes back.
 
-Unlike etcd, which drops what this member does not know to be committed.
+The survivor keeps its whole log, committed or not, because an entry may have been acknowledged without its
+knowledge. etcd differs: it drops the entries that the member does not know to be committed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _HEADER = Layout(">BQQ")
 
 
 class ForceNewClusterError(Rejected):
-    """This member's data cannot become a cluster of its own; nothing was written."""
+    """This member's data cannot be turned into a single-member cluster. Nothing was written."""
 
 
 def stand_alone(
@@ -43,20 +43,21 @@ def stand_alone(
     configuration: SnapshotMeta | None,
     own_urls: tuple[str, ...] = (),
 ) -> tuple[HardState, tuple[Entry, ...]]:
-    """The hard state and the entries that make a member the only one.
+    """Compute the hard state and log entries that make this member the only one.
 
     Args:
-        own_id: who survives.
-        hard_state: as on its disk.
-        entries: its log, as far as it has not been let go.
-        configuration: the members as applied, with that index; None: the log is whole.
-        own_urls: its peer URLs, for a log that knows of no members at all, as those of etcdctl's backups.
+        own_id: The surviving member.
+        hard_state: Its persisted hard state.
+        entries: The retained part of its log.
+        configuration: The applied configuration and its index; None if the log is complete.
+        own_urls: Its peer URLs. Used if the log has no members at all, as in an etcdctl backup.
 
     Returns:
-        What is to be made durable: the entries follow the log, none when nobody else is left.
+        The hard state and the entries to append. There are no entries if it is already the only voter and has
+            no learners.
 
     Raises:
-        CannotStandAlone: the member has no log, was removed, or several members were being replaced at once.
+        ForceNewClusterError: The member was removed or never added, or the configuration is joint.
     """
     voters, learners, applied = _configuration(configuration)
     for entry in entries:
@@ -67,7 +68,7 @@ def stand_alone(
     everybody = sorted({**voters, **learners})
     if everybody and own_id not in everybody:
         raise ForceNewClusterError(
-            f"member {own_id:x} is no member by its own log: it was removed, or never added"
+            f"member {own_id:x} is not a member according to its own log: it was removed or never added"
         )
     commands: list[tuple[MemberCommand, rpc.Member]] = []
     if own_id not in voters:
@@ -87,7 +88,7 @@ def _configuration(meta: SnapshotMeta | None) -> tuple[dict[int, None], dict[int
         return {}, {}, 0
     if meta.outgoing:
         raise ForceNewClusterError(
-            "the members were being replaced several at once: this cannot be cut short"
+            "cannot force a new cluster while a joint configuration change is in progress"
         )
     return dict.fromkeys(meta.voters), dict.fromkeys(meta.learners), meta.index
 
@@ -106,5 +107,7 @@ def _change(voters: dict[int, None], learners: dict[int, None], entry: Entry) ->
 
 
 def _command(command: MemberCommand, member: rpc.Member) -> bytes:
-    """The requests to promote and to remove begin as a member does, with its id."""
+    """Encode a membership change. Promote and remove requests share their first field, the id, with
+    ``Member``.
+    """
     return encode_conf_change(conf_change(command, member.SerializeToString(), _HEADER.pack(command, 0, 0)))

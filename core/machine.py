@@ -1,12 +1,12 @@
-"""The replicated state machine: everything members agree about, moved on by one log entry at a time.
+"""The replicated state machine: all state that members agree on, advanced one log entry at a time.
 
-``apply(entry)`` is a function of the state and the entry alone: no clock, no chance, nothing that differs
-from member to member, so after the same index every member has the same results and state. A request
-that fails becomes the ``error`` of its ``ApplyResult``. An entry that this build does not understand raises
-``CannotApply`` instead, because other members may apply it (``core.apply_version``).
+``apply(entry)`` is deterministic. It depends only on the state and the entry, so all members have the same
+results and state after the same index. A failed request becomes the ``error`` of its ``ApplyResult``. An
+entry that this build does not understand raises ``CannotApply`` instead, because other members may apply it
+(``core.apply_version``).
 
-An entry that takes long is applied in steps (``begin``), so that a member that deletes a million keys does
-not miss its heartbeats. Reading goes on between the steps, and sees nothing of it before the last one.
+An expensive entry is applied incrementally (``begin``), so that a member that deletes a million keys does not
+miss heartbeats. Reads continue between the steps and see none of its effects until the last step.
 """
 
 from __future__ import annotations
@@ -60,23 +60,23 @@ __all__ = [
     "is_known_command",
 ]  # fmt: skip
 
-#: For each entry: Python takes 0.1 µs to find a member of an Enum.
+#: Cached for the hot path: an Enum attribute lookup costs 0.1 µs.
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 _AS_USER: Final = Command.AS_USER
 
 
 class Machine:
-    """One member's copy of the state. Mutable; only ``apply`` and ``restore`` change it.
+    """One member's copy of the replicated state. Only ``apply`` and ``restore`` modify it.
 
     Args:
-        custom: the classes of users' own machines that this member can run.
+        custom: The definitions of the user state machines that this member can run.
     """
 
     def __init__(self, custom: Iterable[Definition] = ()) -> None:
         self.store = Store()
         self.lessor = Lessor()
-        self.tally = Counters()  # this member's own, for metrics
-        #: Rows of the durable form that differ since the changes were last taken; None: gone.
+        self.tally = Counters()  # local to this member, for metrics
+        #: Backend rows that changed since they were last taken. None marks a deleted row.
         self.changes: dict[tuple[str, bytes], bytes | None] = {}
         self._alarms = Alarms(self.change)
         self.versions = Versions(self.change)
@@ -96,7 +96,7 @@ class Machine:
         self.captures = Captures()
         self.applied_index = 0
         self.applied_term = 0
-        self.scrubbing = False  # a compaction has left something to be dropped: see ``scrub``
+        self.scrubbing = False  # physical compaction is pending: see ``scrub``
         self._handlers: dict[int, Callable[[bytes], Handled]] = {
             Command.PUT: self._put,
             Command.DELETE_RANGE: self._delete_range,
@@ -117,16 +117,16 @@ class Machine:
             self._handlers[kind] = self._counted(self._handlers[kind], changes)
 
     def let_go(self) -> None:
-        """Part with the whole state; nothing can be asked of this machine any more.
+        """Release the whole state. The machine is unusable afterwards.
 
-        Its parts know one another, so only Python's collector could free it, and that may never look at what
-        was loaded. Whoever still reads keeps what it needs.
+        Its components form reference cycles, so only the garbage collector could free them, and it may never
+        scan the loaded objects. Reads in progress keep their own references.
         """
         self.__dict__.clear()
 
     @property
     def alarms(self) -> tuple[Alarm, ...]:
-        """The alarms that are raised, sorted."""
+        """The active alarms, sorted."""
         return self._alarms.raised
 
     @alarms.setter
@@ -135,75 +135,77 @@ class Machine:
 
     @property
     def cluster_version(self) -> str:
-        """What all members can do, e.g. 3.4.0; "": not yet decided."""
+        """The etcd version that all members support, such as 3.4.0; "" if not decided yet."""
         return self.versions.cluster
 
     @property
     def downgrade(self) -> str:
-        """The version that the cluster is on its way down to; "": none."""
+        """The target version of the downgrade in progress; "" if there is none."""
         return self.versions.downgrade
 
     # ---- reads
 
     @property
     def revision(self) -> int:
-        """The newest revision of the key-value store; 1 when nothing was ever written."""
+        """The current revision of the key-value store; 1 before the first write."""
         return self.store.revision
 
     def range(self, request: rpc.RangeRequest) -> tuple[int, bytes]:
-        """Answer a checked range request from the state as it is.
+        """Serve a validated range request from the current state.
 
         Returns:
-            The store's revision, and the body of a ``RangeResponse``.
+            The store's revision and the body of a ``RangeResponse``.
 
         Raises:
-            RpcError: FUTURE_REVISION, COMPACTED.
+            RpcError: FUTURE_REVISION or COMPACTED.
         """
         self.tally.ranges += 1
         return self.store.revision, answer_range(self.store, request)
 
     def range_is_long(self, request: rpc.RangeRequest) -> bool:
-        """Whether a range visits so many keys that it should be answered by ``range_in_pages``."""
+        """Return whether the range is large enough to need ``range_in_pages``."""
         return range_is_long(self.store, request)
 
     def range_in_pages(self, request: rpc.RangeRequest) -> Steps[tuple[int, list[bytes]]]:
-        """As ``range``, a page at a time, all of the revision at the first step; the body in parts."""
+        """Like ``range``, but read one page per step at the initial revision and return the body in parts."""
         self.tally.ranges += 1
         revision = self.store.revision
         return revision, (yield from answer_in_pages(self.store, request))
 
     def range_in_slices(self, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
-        """As ``range_in_pages``, with the parts of the body as they are made."""
+        """Like ``range_in_pages``, but yield the parts of the body as they are produced."""
         self.tally.ranges += 1
         return answer_in_slices(self.store, request)
 
     def read_txn(self, request: rpc.TxnRequest) -> Steps[tuple[int, list[bytes]]]:
-        """Answer a read-only transaction (``evaluate.is_read_only``), as ``range_in_pages`` does."""
+        """Serve a read-only transaction (``evaluate.is_read_only``) incrementally, like
+        ``range_in_pages``.
+        """
         revision = self.store.revision
         body, delta = yield from evaluate_txn(self.store, request, self.lessor, self.tally, writes=False)
         assert not delta
         return revision, body
 
     def query_custom(self, request: machines.CallRequest) -> bytes:
-        """Answer a query of a user's machine, checked by ``Machines.version_for``; raises ``RpcError``."""
+        """Run a user state machine query, validated by ``Machines.version_for``. May raise ``RpcError``."""
         return self.custom.query(request)
 
     # ---- writes
 
     def apply(self, entry: Entry) -> ApplyResult:
-        """Apply the next committed entry; raises as ``begin``."""
+        """Apply the next committed entry. Raises the same errors as ``begin``."""
         result = self.begin(entry)
         return result if type(result) is ApplyResult else finish(result)  # type: ignore[arg-type]
 
     def begin(self, entry: Entry) -> ApplyResult | Steps[ApplyResult]:
-        """Apply the next committed entry, or find out that this takes long.
+        """Apply the next committed entry, or return a generator if the entry is expensive.
 
-        Then nothing has happened, and nothing does before the last of the steps; reading goes on meanwhile.
-        No other entry may be applied before that.
+        The generator's effects become visible only with its last step, and reads may run between steps. The
+        caller must exhaust it before applying another entry.
 
         Raises:
-            Corruption: the entry does not follow the last one, or is too short to be a command.
-            CannotApply: this build lacks the entry's command, the apply version that it activates, or the
+            Corruption: The entry does not follow the last applied one, or is too short to be a command.
+            CannotApply: This build lacks the entry's command, the apply version that it activates, or the
                 user state machine that it calls. The entry is not applied.
         """
         if entry.index != self.applied_index + 1:
@@ -217,7 +219,9 @@ class Machine:
         if not data:
             return ApplyResult(0, 0, self.store.revision)
         if len(data) < HEADER.size:
-            raise Corruption(f"entry {entry.index} has {len(data)} bytes, a command at least {HEADER.size}")
+            raise Corruption(
+                f"entry {entry.index} has {len(data)} bytes, but a command needs at least {HEADER.size}"
+            )
         kind, member, sequence = HEADER.unpack_from(data)
         payload = data[HEADER.size :]
         error: RpcError
@@ -255,7 +259,7 @@ class Machine:
     def _in_steps(
         self, entry: Entry, member: int, sequence: int, steps: Steps[tuple[list[bytes], Delta]]
     ) -> Steps[ApplyResult]:
-        """Do what is left of an entry that takes long; with the last step it is applied."""
+        """Run the remaining steps of an expensive entry. The entry counts as applied after the last one."""
         error: RpcError | None = None
         parts: list[bytes] = []
         delta: Delta = ()
@@ -267,10 +271,12 @@ class Machine:
         return ApplyResult(member, sequence, self.store.revision, b"", error, delta, tuple(parts))
 
     def _admit(self, kind: int, payload: bytes) -> tuple[int, bytes]:
-        """The command itself, out of its wrapping; raises ``RpcError`` when its proposer may not."""
+        """Unwrap the command and authorize it. Raises ``RpcError`` if the user lacks permission."""
         who = NOBODY
         if kind == _AS_USER:
             who, kind, payload = unwrap(payload)
+            if kind == _AS_USER:  # malformed for every build, so not a reason to stop the member
+                raise rpc_errors.unknown_request("nested user envelope")
         if self.auth.enabled:
             error = refusal(self.auth, self.lessor, who, kind, payload)
             if error is not None:
@@ -282,7 +288,7 @@ class Machine:
         self._hang(delta)
 
     def _hang(self, events: Iterable[Event]) -> None:
-        """Attach keys to leases, and detach them, as these events do."""
+        """Attach keys to leases and detach them according to ``events``."""
         for event in events:
             record, previous = event.record, event.previous
             if previous is not None and previous.lease:
@@ -291,7 +297,7 @@ class Machine:
                 self.lessor.attach(record.lease, record.key)
 
     def _advance_in_pages(self, delta: Delta) -> Steps[None]:
-        """As ``_advance``, a page at a time; what leases hold is told as it goes."""
+        """Like ``_advance``, but one page per step. Lease attachments are updated along the way."""
         for first in range(0, len(delta), PAGE_KEYS):
             self._hang(delta[first : first + PAGE_KEYS])
             yield
@@ -310,7 +316,7 @@ class Machine:
         return self._carried_out(evaluate_txn(self.store, request, self.lessor, self.tally))
 
     def _carried_out(self, evaluation: Steps[tuple[list[bytes], Delta]]) -> Handled:
-        """What an evaluation comes to, at once if it is short and changes little."""
+        """Return the evaluation's result directly if it is cheap and small, otherwise a generator."""
         result = begun(evaluation)
         if isinstance(result, tuple):
             parts, delta = result
@@ -335,7 +341,7 @@ class Machine:
         return b"", ()
 
     def _v2_write(self, payload: bytes) -> tuple[bytes, Delta]:
-        """Who waits for the answer finds the event in the store, as its newest."""
+        """Apply a v2 write. The waiting request reads its result from the store's newest event."""
         self.v2.write(payload)
         return b"", ()
 
@@ -344,7 +350,7 @@ class Machine:
         return b"", ()
 
     def _counted(self, handler: Callable[[bytes], Handled], changes: int) -> Callable[[bytes], Handled]:
-        """A handler whose successes are changes of etcd's API 2 store, too."""
+        """Wrap ``handler`` so that each success also counts as ``changes`` changes of the v2 store."""
 
         def counted(payload: bytes) -> Handled:
             handled = handler(payload)
@@ -353,26 +359,26 @@ class Machine:
 
         return counted
 
-    # ---- the durable form
+    # ---- persistence
 
     def change(self, bucket: str, key: bytes, value: bytes | None) -> None:
-        """Note that a row of the durable form is now ``value``, or gone: it goes to disk with this entry."""
+        """Record a changed backend row (None deletes it). It is committed together with this entry."""
         self.changes[bucket, key] = value
 
     def take_changes(self) -> dict[tuple[str, bytes], bytes | None]:
-        """As ``take_rows``, by bucket and key."""
+        """Like ``take_rows``, but return a dict keyed by bucket and key."""
         return {(bucket, key): value for bucket, key, value in self.take_rows()}
 
     def take_rows(self) -> Iterator[tuple[str, bytes, bytes | None]]:
-        """The rows that differ since the last call, but for those of the store (``Store.take_fresh``).
+        """Return the rows that changed since the last call, except MVCC records (``Store.take_fresh``).
 
-        There may be very many: most of the work is done while they are iterated, in another thread, say.
+        The iterator may be long. It does most of its work lazily and may be consumed in another thread.
         """
         changes, self.changes = self.changes, {}
         return chain(((*place, value) for place, value in changes.items()), self.v2.take_rows())
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
-        """Who takes back the rows of each bucket, as ``change`` noted them, before the first entry."""
+        """Return the row loader of each bucket. Call the loaders before applying any entry."""
         return {
             **self.apply_version.loaders(),  # first: other rows may be unreadable in an unsupported version
             "lease": self._leases.load,
@@ -385,7 +391,7 @@ class Machine:
         }
 
     def load_records(self, revision: int, compacted: int, records: Iterable[Record]) -> None:
-        """Take back the store, after all rows: keys are attached to the leases there are, and so on."""
+        """Load the MVCC store and attach keys to their leases. Call this after all other rows are loaded."""
         self.store.load(revision, compacted, records)
         self.custom.loaded()
         for record in self.store.leased():
@@ -393,28 +399,28 @@ class Machine:
         self.v2.settle()
 
     def scrub(self, limit: int) -> None:
-        """Drop about ``limit`` records that a compaction has left over, while ``scrubbing``.
+        """Physically drop about ``limit`` compacted records. Call this while ``scrubbing`` is true.
 
-        What the state says is the same before and after, so members need not do this at the same index.
+        The logical state does not change, so members need not do this at the same index.
         """
         self.scrubbing = not self.store.scrub(limit)
 
-    # ---- whole states
+    # ---- snapshots
 
     def digest(self) -> bytes:
-        """A hash over everything members must agree about; equal on all members at one index."""
+        """Return a hash of the replicated state. It is equal on all members at the same index."""
         return blake2b(self.snapshot(), digest_size=16).digest()
 
     def snapshot(self) -> bytes:
-        """The whole state as bytes; equal states give equal bytes."""
+        """Serialize the whole state. Equal states produce equal bytes."""
         return serialize.pack(self)
 
     @classmethod
     def restore(cls, data: bytes) -> Machine:
-        """The machine whose ``snapshot()`` was ``data``.
+        """Build a machine from the result of ``snapshot()``.
 
         Raises:
-            Corruption: these bytes are no snapshot.
+            Corruption: ``data`` is not a valid snapshot.
         """
         machine = cls()
         serialize.unpack_into(machine, data)
@@ -435,10 +441,10 @@ def is_known_command(data: bytes) -> bool:
 
 
 def _command_of(entry: Entry) -> bytes:
-    """The command in a change of the configuration; empty when there is none, as in one that Raft makes."""
+    """Return the command embedded in a configuration change; empty if there is none, as when Raft made it."""
     if not entry.data:
         return b""
     try:
         return decode_conf_change(entry.data).context
     except msgspec.MsgspecError as problem:
-        raise Corruption(f"entry {entry.index} is no change of the configuration: {problem}") from problem
+        raise Corruption(f"entry {entry.index} is not a valid configuration change: {problem}") from problem

@@ -1,15 +1,14 @@
-"""Who the members of the cluster are: the part of the replicated state that membership changes move on.
+"""Cluster membership: the part of the replicated state that configuration changes modify.
 
-A change of the configuration is one log entry of kind CONF_CHANGE. Raft reads who votes in it; its
-``context`` is an ordinary command (header and request), which this module checks and carries out when the
-entry is applied. What it refuses, the member tells Raft (``Applied.refused``), so that on every member list
-and configuration agree. Only changes of peer URLs and of what a member says about itself are ordinary
-entries.
+A configuration change is one log entry of kind CONF_CHANGE. Raft reads the voter change from it. Its
+``context`` is an ordinary command (header and request), which this module validates and executes at apply
+time. The member reports rejected changes to Raft (``Applied.refused``), so the member list and the Raft
+configuration always agree. Updates of peer URLs and member attributes are normal entries.
 
-An id that was removed is never used again: a new life of a member has a new id, because ids of added
-members are drawn from their URLs and the time (as etcd draws them).
+A removed id is never reused. A member that is added again gets a new id, derived from its URLs and the
+current time as in etcd.
 
-Source: thesis chapter 4; the answers, their order and their errors are etcd's.
+Source: Ongaro's thesis, chapter 4. Responses, their order and their errors match etcd.
 """
 
 from __future__ import annotations
@@ -48,23 +47,23 @@ __all__ = [
     "list_body",
 ]
 
-#: Learners that a cluster may have at once, as in etcd 3.4, unless who adds one says otherwise.
+#: The default maximum number of learners, as in etcd 3.4. An add request can override it.
 LEARNERS_MAX = 1
 
 _HEADER = Layout(">BQQ")
 _BOOTSTRAP_TERM = 1
 
 Handler = Callable[[bytes], tuple[bytes, Delta]]
-#: Notes what must become durable: bucket, key, value (None: delete).
+#: Records a changed backend row: bucket, key, value (None deletes the row).
 Note = Callable[[str, bytes, "bytes | None"], None]
 
 
 def _forget(bucket: str, key: bytes, value: bytes | None) -> None:
-    """For a state that nobody makes durable."""
+    """Discard the change. Used when there is no backend."""
 
 
 class MemberCommand(IntEnum):
-    """Commands about members; the numbers are stored in logs and never change their meaning."""
+    """Membership commands. The numbers are stored in logs and never change their meaning."""
 
     ATTRIBUTES = 10
     ADD = 45  # the payload: ``added_member``
@@ -74,21 +73,21 @@ class MemberCommand(IntEnum):
 
 
 class MemberView(msgspec.Struct, frozen=True, array_like=True):
-    """A member as others see it."""
+    """The replicated description of one member."""
 
     id: int
-    name: str  # "": it has not started yet
+    name: str  # "" if it has not started yet
     peer_urls: tuple[str, ...]
     client_urls: tuple[str, ...] = ()
     is_learner: bool = False
 
     @property
     def is_started(self) -> bool:
-        """It has a name: given at the beginning of the cluster, or published."""
+        """Whether the member has a name, either from bootstrap or published by the member itself."""
         return bool(self.name)
 
     def message(self) -> rpc.Member:
-        """The member as clients get it."""
+        """Return the member as a protobuf message."""
         return rpc.Member(
             ID=self.id, name=self.name, peerURLs=self.peer_urls, clientURLs=self.client_urls,
             isLearner=self.is_learner,
@@ -101,9 +100,9 @@ def _view_of(message: rpc.Member) -> MemberView:
 
 
 class Members:
-    """The members by id, and the ids that were removed. Mutable; only the state machine changes it.
+    """The members by id, and the removed ids. Only the state machine modifies it.
 
-    ``version`` grows with every change, so that drivers can tell cheaply that there was one.
+    ``version`` increases with every change, so that drivers can detect changes cheaply.
     """
 
     def __init__(self, note: Note = _forget) -> None:
@@ -115,34 +114,34 @@ class Members:
     # ---- reads
 
     def all(self) -> tuple[MemberView, ...]:
-        """Everybody, by id."""
+        """Return all members, sorted by id."""
         return tuple(self._members[member_id] for member_id in sorted(self._members))
 
     def voters(self) -> tuple[MemberView, ...]:
-        """Everybody but learners, by id."""
+        """Return the voting members, sorted by id."""
         return tuple(member for member in self.all() if not member.is_learner)
 
     def get(self, member_id: int) -> MemberView | None:
-        """The member of that id; None when there is none (any more)."""
+        """Return the member with this id, or None if it is unknown or removed."""
         return self._members.get(member_id)
 
     def __len__(self) -> int:
         return len(self._members)
 
-    # ---- whole states
+    # ---- snapshots
 
     def dump(self) -> tuple[list[MemberView], list[int]]:
-        """The members and the removed ids, both in order of id."""
+        """Return the members and the removed ids, both sorted by id."""
         return list(self.all()), sorted(self.removed)
 
     def load(self, members: Iterable[MemberView], removed: Iterable[int]) -> None:
-        """Become what ``dump`` gave; nobody is told."""
+        """Restore the result of ``dump`` without recording row changes."""
         self._members = {member.id: member for member in members}
         self.removed = dict.fromkeys(removed)
         self.version += 1
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
-        """What takes each bucket's rows back, as they were noted; before the first entry is applied."""
+        """Return the row loader of each bucket. Call the loaders before applying any entry."""
         return {"members": self._load_member, "members_removed": self._load_removed}
 
     def _load_member(self, key: bytes, value: bytes) -> None:
@@ -154,10 +153,10 @@ class Members:
         self.removed[int.from_bytes(key, "big")] = None
         self.version += 1
 
-    # ---- changes, by the state machine
+    # ---- command handlers
 
     def handlers(self) -> dict[int, Handler]:
-        """What carries out each command; raises ``RpcError`` for what cannot be done."""
+        """Return the handler of each command. A handler raises ``RpcError`` to reject the command."""
         return {
             MemberCommand.ATTRIBUTES: self._attributes,
             MemberCommand.ADD: self._add,
@@ -213,7 +212,7 @@ class Members:
         return list_body(self), ()
 
     def _attributes(self, payload: bytes) -> tuple[bytes, Delta]:
-        """A member tells its name and client URLs; one that was removed meanwhile tells nobody."""
+        """Publish a member's name and client URLs. Do nothing if the member has been removed."""
         request = internal.MemberAttributes.FromString(payload)
         member = self._members.get(request.member_id)
         if member is not None:
@@ -237,11 +236,11 @@ class Members:
 
 
 def added_member(member: rpc.Member, max_learners: int) -> bytes:
-    """The payload of an ADD.
+    """Return the payload of an ADD command.
 
     Args:
-        max_learners: how many learners the cluster may have with it. It travels with the request, so that
-            all members decide alike, whatever their own flags say.
+        max_learners: The maximum number of learners, including the new member. It is part of the entry, so
+            all members decide the same way regardless of their own flags.
     """
     return member.SerializeToString() + internal.MemberLimits(max_learners=max_learners).SerializeToString()
 
@@ -251,13 +250,13 @@ def _most_learners(payload: bytes) -> int:
 
 
 def list_body(members: Members) -> bytes:
-    """The body of every answer that is just the list: of removing, updating, promoting and listing."""
+    """Return the response body shared by MemberRemove, MemberUpdate, MemberPromote and MemberList."""
     rows = [member.message() for member in members.all()]
     return rpc.MemberListResponse(members=rows).SerializeToString()
 
 
 def added_member_id(peer_urls: Iterable[str], unix_seconds: int) -> int:
-    """The id of a member that is added at that time, as etcd draws it."""
+    """Derive the id of a member added at the given time, as etcd does."""
     text = "".join(sorted(peer_urls)) + str(unix_seconds)
     return int.from_bytes(hashlib.sha1(text.encode()).digest()[:8], "big")
 
@@ -269,12 +268,12 @@ _KINDS = {
 
 
 def conf_change(command: MemberCommand, payload: bytes, header: bytes) -> ConfChange:
-    """The change of the configuration that carries a command: who changes how, and the command as context.
+    """Build the Raft configuration change for a command, with the command as its context.
 
     Args:
         command: ADD, REMOVE or PROMOTE.
-        payload: the serialised request, which names the member.
-        header: the command's header, as before any command.
+        payload: The serialized request, which identifies the member.
+        header: The usual command header.
     """
     if command == MemberCommand.ADD:
         added = rpc.Member.FromString(payload)
@@ -282,15 +281,15 @@ def conf_change(command: MemberCommand, payload: bytes, header: bytes) -> ConfCh
         member_id = added.ID
     else:
         kind = _KINDS[command]
-        member_id = rpc.MemberRemoveRequest.FromString(payload).ID  # the two requests look alike
+        member_id = rpc.MemberRemoveRequest.FromString(payload).ID  # both requests have the same layout
     return ConfChange(changes=(Change(kind, member_id),), context=header + payload)
 
 
 def bootstrap_entries(members: Iterable[tuple[int, str, tuple[str, ...]]]) -> tuple[Entry, ...]:
-    """The committed entries that every log begins with: one for each first member, in order of id.
+    """Return the committed entries that start every log: one per initial member, sorted by id.
 
     Args:
-        members: id, name and peer URLs of each.
+        members: The id, name and peer URLs of each member.
     """
     entries: list[Entry] = []
     for member_id, name, urls in sorted(members):
@@ -302,9 +301,9 @@ def bootstrap_entries(members: Iterable[tuple[int, str, tuple[str, ...]]]) -> tu
 
 
 def first_voters(entries: Iterable[Entry]) -> tuple[int, ...]:
-    """Who voted at the very beginning, by the log itself; nobody when its beginning is not there.
+    """Return the initial voters from the bootstrap entries, or () if the log no longer has them.
 
-    A member that restarts has this from its own disk, whatever its flags say by now.
+    A restarting member reads them from its own disk, regardless of its current flags.
     """
     found: list[int] = []
     for index, entry in enumerate(entries, 1):

@@ -1,4 +1,4 @@
-"""The key of a row that is named by a text of any length."""
+"""Backend keys for rows that are identified by a name of arbitrary length."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Final
 
 __all__ = ["row_key"]
 
-#: Longer names get a key made from their hash: backends limit their keys.
+#: Longer names are hashed, because backends limit the key size.
 _BYTES_MAX: Final = 256
 
 
 def row_key(name: str) -> bytes:
-    """The same name has the same key; whoever reads the rows finds the name in the value."""
+    """Return the backend key for ``name``. The key may be a hash, so the value must contain the name."""
     key = name.encode()
     return key if len(key) <= _BYTES_MAX else b"\xff" + sha256(key).digest()

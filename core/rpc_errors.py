@@ -1,10 +1,10 @@
-"""etcd's errors as data: the gRPC status code and the exact text clients compare with.
+"""etcd's errors: the gRPC status code and the exact message that clients compare against.
 
-An ``RpcError`` is a value first: checks return one or None, and answers carry its ``code`` and ``message``.
-Each named constant is one of etcd 3.4's errors, or one that 3.5 and 3.6 added. Constants are shared, and
-raising one again would lengthen its traceback: write ``raise COMPACTED.with_traceback(None)``.
+An ``RpcError`` is also used as a value: checks return one or None, and responses carry its ``code`` and
+``message``. Each constant is an error of etcd 3.4 or one added in 3.5 or 3.6. Constants are shared, and
+raising one again would extend its traceback, so write ``raise COMPACTED.with_traceback(None)``.
 
-Source: etcd's ``api/v3rpc/rpctypes``; texts and codes as recorded from 3.4.23.
+Source: etcd's ``api/v3rpc/rpctypes``; messages and codes as recorded from 3.4.23.
 """
 
 from __future__ import annotations
@@ -109,9 +109,9 @@ class Status(IntEnum):
 
 
 class RpcError(TercetError):
-    """What every answer that is not OK carries: ``code`` (1..16) and ``message``.
+    """A non-OK gRPC status: ``code`` (1..16) and ``message``.
 
-    Its two kinds say what happened: ``RpcRejected`` nothing, ``RpcUnknown`` perhaps something.
+    ``RpcRejected`` means that the request had no effect; ``RpcUnknown`` means that it may have had one.
     """
 
     def __init__(self, code: Status, message: str) -> None:
@@ -130,7 +130,7 @@ class RpcError(TercetError):
 
 
 class RpcRejected(RpcError, Rejected):
-    """A definite refusal: the request did not and will not happen."""
+    """A definite failure: the request did not and will not take effect."""
 
 
 class RpcUnknown(RpcError, OutcomeUnknown):
@@ -164,9 +164,9 @@ TOO_MANY_LEARNERS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: too man
 PEER_URL_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists")
 REQUEST_TOO_LARGE = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: request is too large")
 TOO_MANY_REQUESTS = RpcRejected(Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-#: No member led for as long as the request could wait, so it was never proposed.
+#: There was no leader before the request's deadline, so the request was never proposed.
 NOT_PROPOSED = RpcRejected(Status.UNKNOWN, "context deadline exceeded")
-#: The member has started and has not yet applied everything that it may have acknowledged before.
+#: The member has restarted and has not yet applied everything that it may have acknowledged before.
 NOT_READY = RpcRejected(Status.UNAVAILABLE, "etcdserver: member has not caught up since it started")
 NO_LEADER = RpcRejected(Status.UNAVAILABLE, "etcdserver: no leader")
 NOT_LEADER = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: not leader")
@@ -188,9 +188,9 @@ TIMEOUT_CONNECTION_LOST = RpcUnknown(
 TIMEOUT_WAIT_APPLIED = RpcRejected(
     Status.UNAVAILABLE, "etcdserver: request timed out, waiting for the applied index took too long"
 )
-#: A call was made for a version of a user's machine that is not in force (any more): the member asks again.
+#: The call targets a version of a user state machine that is not active. The member retries it.
 MACHINE_CHANGED = RpcRejected(
-    Status.FAILED_PRECONDITION, "tercet: another version of the machine is in force"
+    Status.FAILED_PRECONDITION, "tercet: another version of the state machine is active"
 )
 # Users, roles and tokens.
 AUTH_FAILED = RpcRejected(
@@ -214,24 +214,24 @@ ROOT_USER_MISSING = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: root us
 USER_EMPTY = RpcRejected(Status.INVALID_ARGUMENT, "etcdserver: user name is empty")
 USER_EXISTS = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: user name already exists")
 USER_NOT_FOUND = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: user name not found")
-# What etcd's own client library says in the Lock and Election services, without a status of its own.
+# Errors of etcd's client library that the Lock and Election services return without a specific status code.
 MUTEX_SESSION_EXPIRED = RpcRejected(Status.UNKNOWN, "mutex: session is expired")
 ELECTION_NOT_LEADER = RpcRejected(Status.UNKNOWN, "election: not leader")
 ELECTION_NO_LEADER = RpcRejected(Status.UNKNOWN, "election: no leader")
 MISSING_LEADER_KEY = RpcRejected(Status.UNKNOWN, '"leader" field must be provided')
 
 
-#: To bytes that are no message, in gRPC's words for one that breaks off, as most of them do.
+#: gRPC's message for a truncated request. Used for all undecodable requests, since most are truncated.
 UNREADABLE_TEXT = "grpc: error unmarshalling request: unexpected EOF"
 
 
 def undecodable(message_name: str) -> RpcRejected:
-    """The answer to bytes that are no ``message_name``; one request fails, nothing else."""
+    """Return the error for bytes that are not a valid ``message_name``. Only that request fails."""
     return RpcRejected(Status.INTERNAL, f"grpc: failed to unmarshal the received message as {message_name}")
 
 
 def unimplemented(service: str, method: str) -> RpcRejected:
-    """The answer to a method of a known service that this server does not offer."""
+    """Return the error for an unsupported method of a known service."""
     return RpcRejected(Status.UNIMPLEMENTED, f"unknown method {method} for service {service}")
 
 

@@ -1,4 +1,4 @@
-"""The whole state of a machine as bytes, and back: for comparing machines, and for keeping them in memory."""
+"""Serialize and restore a whole state machine, for comparing machines and for in-memory snapshots."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = ["pack", "unpack_into"]
 
 
 class Serializable(Protocol):
-    """What has a state that is packed here: ``core.machine.Machine``."""
+    """The attributes of ``core.machine.Machine`` that this module serializes."""
 
     applied_index: int
     applied_term: int
@@ -38,7 +38,7 @@ class Serializable(Protocol):
 
 
 class _Whole(msgspec.Struct, array_like=True):
-    """Fields may only be appended."""
+    """The serialized state. Fields may only be appended."""
 
     applied_index: int
     applied_term: int
@@ -58,7 +58,7 @@ class _Whole(msgspec.Struct, array_like=True):
 
 
 def pack(machine: Serializable) -> bytes:
-    """The whole state as msgpack; equal states give equal bytes."""
+    """Encode the whole state as msgpack. Equal states produce equal bytes."""
     leases = [
         Lease(lease.id, lease.ttl, lease.remaining, dict.fromkeys(sorted(lease.keys)))
         for lease in sorted(machine.lessor, key=lambda lease: lease.id)
@@ -84,7 +84,7 @@ def pack(machine: Serializable) -> bytes:
 
 
 def _records(store: Store) -> list[Record]:
-    """All records, with their wire forms."""
+    """Return all records with their encoded values loaded."""
     records = list(store.records())
     return [
         record if record.data is data else msgspec.structs.replace(record, data=data)
@@ -93,11 +93,11 @@ def _records(store: Store) -> list[Record]:
 
 
 def unpack_into(machine: Serializable, data: bytes) -> None:
-    """Make an empty machine the one that ``pack`` was given.
+    """Restore the result of ``pack`` into an empty machine.
 
     Raises:
-        Corruption: these bytes are no whole state.
-        CannotApply: this build does not support the state's apply version.
+        Corruption: ``data`` cannot be decoded.
+        CannotApply: This build does not support the state's apply version.
     """
     try:
         whole = msgspec.msgpack.decode(data, type=_Whole)

@@ -131,7 +131,7 @@ def _sources(machine: Serializable) -> Iterator[_Source]:
     yield _component("v2 index", enumerate((v2.index,)))
     yield _component("v2 keys", v2.tree.nodes.items())
     yield _component("v2 auth", v2.secrets.nodes.items())
-    # Members that took over the data directories of etcd begin their histories at different indexes.
+    # Members that migrated from etcd data directories start their event histories at different indexes.
     first = v2.remembered_from
     yield _component("v2 events", enumerate(v2.events_from(first)), layout=f"from index {first}")
     yield _component("state machine versions", custom.in_force.items())

@@ -1,4 +1,4 @@
-"""What is said to whoever asks for something by a name that it does not have."""
+"""Error messages for unknown names, with a "did you mean" suggestion."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ __all__ = ["likely", "no_such"]
 
 
 def likely(name: str, known: Iterable[str]) -> str:
-    """The one of these names that was probably meant; "" when none is near."""
+    """Return the closest match for ``name`` in ``known``, or "" if none is close."""
     names = {one.casefold(): one for one in known}
     found = get_close_matches(name.casefold(), names, 1, 0.7)
     return names[found[0]] if found else ""
 
 
 def no_such(kind: str, name: str, known: Iterable[str]) -> str:
-    """The text of an error: the nearest name first, if one is near, then all that there are."""
+    """Return an error message that suggests the closest name, if any, and lists all valid names."""
     names = tuple(known)
     near = likely(name, names)
-    there = f"did you mean {near}? There" if near else "there"
-    return f"no {kind} is called {name!r}; {there} are: {', '.join(names)}"
+    there = f"did you mean {near}? Choices" if near else "choices"
+    return f"unknown {kind} {name!r}; {there}: {', '.join(names)}"

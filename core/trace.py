@@ -1,12 +1,12 @@
-"""Traces: what a node's core was told, what it answered, and a digest of the state after each step.
+"""Raft traces: each node's input events, its effects, and a digest of its state after every step.
 
-Because the core is pure, a trace of any world (a real member, a simulation, an explored schedule) replays
-through the shipped core: ``verify`` starts from the recorded first state, repeats every step, and compares
-effects and digests. A trace made by changed code (a planted mutation) disagrees at the first step where the
-change mattered.
+The core is pure, so any trace (from a real member, a simulation or an explored schedule) can be replayed.
+``verify`` starts from the recorded initial state, re-executes every step, and compares effects and digests. A
+trace recorded with modified code (a planted bug) diverges at the first step that the modification affects.
 
-The file: eight bytes of magic, then frames of a length (u32, little-endian) and msgpack. The first frame is
-the ``Header``, every other a record. A file may end inside a frame, as a killed member leaves it.
+File format: 8 magic bytes, then frames that consist of a length (u32, little-endian) and msgpack data. The
+first frame is the ``Header``; all others are records. The last frame may be truncated if the member was
+killed.
 """
 
 from __future__ import annotations
@@ -34,22 +34,22 @@ _LENGTH = struct.Struct("<I")
 
 
 class BadTrace(Rejected):
-    """The file is not a trace, or one of another version, or damaged before its end."""
+    """The file is not a trace, has another format version, or is damaged before its last frame."""
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):
-    """What is true of the whole trace."""
+    """Metadata of a trace."""
 
     format_version: int = FORMAT_VERSION
-    program: str = ""  # who wrote it, with its version
-    world: str = "real"  # real, simulated or explored: what the times mean
-    seed: int | None = None  # of the simulation; None on a real machine
+    program: str = ""  # name and version of the writer
+    world: str = "real"  # real, simulated or explored; determines the time base
+    seed: int | None = None  # the simulation seed; None on a real host
     members: tuple[tuple[int, str], ...] = ()  # node id and name
-    comment: str = ""  # e.g. the command that repeats the run
+    comment: str = ""  # e.g. the command that reproduces the run
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, tag="Start"):
-    """A node begins a life with what its disk held. Times are nanoseconds: virtual, or Unix time."""
+    """A node starts from its persisted state. Times are in nanoseconds of virtual or Unix time."""
 
     node: int
     time_ns: int
@@ -58,11 +58,11 @@ class Start(msgspec.Struct, frozen=True, array_like=True, tag="Start"):
     entries: tuple[Entry, ...]
     applied: int
     digest: bytes
-    snapshot: SnapshotMeta | None = None  # as ``restart`` takes it
-    base_term: int = 0  # of the entry before ``entries``
+    snapshot: SnapshotMeta | None = None  # as passed to ``restart``
+    base_term: int = 0  # term of the entry before ``entries``
 
     def state(self) -> RaftState:
-        """The state that ``restart`` makes of all this, or its ``ValueError``."""
+        """Return the state that ``restart`` builds from this record. May raise ``ValueError``."""
         return restart(
             self.config,
             self.hard_state,
@@ -74,7 +74,7 @@ class Start(msgspec.Struct, frozen=True, array_like=True, tag="Start"):
 
 
 def start_of(state: RaftState, time_ns: int) -> Start:
-    """The record of a life that begins with ``state``, which is what ``restart`` gave."""
+    """Return the ``Start`` record for ``state``, which must be the result of ``restart``."""
     log = state.log
     return Start(
         state.config.node_id,
@@ -90,7 +90,7 @@ def start_of(state: RaftState, time_ns: int) -> Start:
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True, tag="Step"):
-    """One step of a node's core. ``sequence`` counts from 1 within a life."""
+    """One step of a node's core. ``sequence`` starts at 1 in each incarnation."""
 
     node: int
     sequence: int
@@ -101,11 +101,11 @@ class Step(msgspec.Struct, frozen=True, array_like=True, tag="Step"):
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True, tag="Note"):
-    """Something that happened around the nodes: a fault, a crash, a client's call. ``node`` 0: to all."""
+    """An annotation, such as a fault, a crash or a client call. ``node`` 0 means the whole cluster."""
 
     node: int
     time_ns: int
-    kind: str  # fault, heal, crash, client, verdict (what was wrong with the whole run) or other
+    kind: str  # fault, heal, crash, client, verdict (the failure of the whole run) or other
     text: str
 
 
@@ -122,17 +122,19 @@ def _frame(value: Header | Record) -> bytes:
 
 
 class TraceEncoder:
-    """Turns what happens into the bytes of a trace. The caller writes them somewhere, in order."""
+    """Encodes steps and notes as trace frames. The caller writes the bytes in order."""
 
     def __init__(self) -> None:
         self._sequences: dict[int, int] = {}
 
     def begin(self, header: Header) -> bytes:
-        """The first bytes of the file."""
+        """Return the magic bytes and the header frame."""
         return _MAGIC + _frame(header)
 
     def record(self, time_ns: int, event: Event | None, effects: Effects, state: RaftState) -> bytes:
-        """One step, or with ``event`` None the beginning of a life: ``state`` is what ``restart`` gave."""
+        """Encode one step. If ``event`` is None, encode a node start; ``state`` must come from
+        ``restart``.
+        """
         node = state.config.node_id
         if event is None:
             self._sequences[node] = 0
@@ -141,42 +143,42 @@ class TraceEncoder:
         return _frame(Step(node, sequence, time_ns, event, effects, state_digest(state)))
 
     def note(self, time_ns: int, kind: str, text: str, node: int = 0) -> bytes:
-        """A note, e.g. that a fault began."""
+        """Encode a note, such as the start of a fault."""
         return _frame(Note(node, time_ns, kind, text))
 
 
 class Trace(msgspec.Struct, frozen=True):
-    """A trace that was read."""
+    """A decoded trace."""
 
     header: Header
     records: tuple[Record, ...]
     truncated: bool  # the file ended inside a frame
 
     def name_of(self, node: int) -> str:
-        """A node's name, or its id in hexadecimal."""
+        """Return the node's name, or its id in hexadecimal."""
         return dict(self.header.members).get(node) or f"{node:x}"
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        """Every node that takes part, members first, in ascending order of id."""
+        """The ids of all members and of all nodes that have records, sorted."""
         found = {member: None for member, _ in self.header.members}
         found.update((record.node, None) for record in self.records if not isinstance(record, Note))
         return tuple(sorted(found))
 
 
 def read_trace(data: bytes) -> Trace:
-    """Read a trace from a file's bytes.
+    """Decode the contents of a trace file.
 
     Raises:
-        BadTrace: not a trace, another version, or a frame that cannot be decoded.
+        BadTrace: The data is not a trace, has another format version, or has an undecodable frame.
     """
     if data[: len(_MAGIC)] != _MAGIC:
-        raise BadTrace("not a trace: the first bytes are wrong")
+        raise BadTrace("not a trace file: bad magic bytes")
     frames = _frames(data)
     try:
         first = next(frames)
     except StopIteration:
-        raise BadTrace("the trace ends before its header does") from None
+        raise BadTrace("the trace is truncated inside its header") from None
     try:
         header = _header_decoder.decode(first[1])
     except msgspec.DecodeError as problem:
@@ -197,12 +199,12 @@ def read_trace(data: bytes) -> Trace:
 
 
 def write_trace(trace: Trace) -> bytes:
-    """The bytes of a trace's file; ``read_trace`` gives back the same trace."""
+    """Encode a trace. This is the inverse of ``read_trace``."""
     return _MAGIC + b"".join(map(_frame, (trace.header, *trace.records)))
 
 
 def _frames(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """The whole frames, each with the offset of its end."""
+    """Yield the end offset and the contents of each complete frame."""
     offset = len(_MAGIC)
     while offset + _LENGTH.size <= len(data):
         (length,) = _LENGTH.unpack_from(data, offset)
@@ -214,11 +216,11 @@ def _frames(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def merge(traces: Iterable[Trace]) -> Trace:
-    """One trace of several, e.g. of the members of a real cluster, ordered by time.
+    """Merge several traces, such as those of a real cluster's members, in time order.
 
-    A member whose file ends well before the others is noted to have fallen silent there: it was killed, or
-    stopped. Records of one file keep their order. Clocks of different machines may disagree: then a message
-    may seem to arrive before it was sent, which ``verify`` does not mind.
+    A member whose trace ends well before the others gets a crash note: it was killed or stopped. Records from
+    one file keep their order. With clock skew between hosts, a message may appear to arrive before it was
+    sent; this does not affect ``verify``.
     """
     several = list(traces)
     if len(several) == 1:
@@ -239,7 +241,7 @@ def merge(traces: Iterable[Trace]) -> Trace:
     return Trace(header, tuple(row[3] for row in keyed), any(trace.truncated for trace in several))
 
 
-#: A running member ticks ten times a second.
+#: A running member ticks 10 times per second.
 _SILENCE_NS = 2_000_000_000
 
 
@@ -251,41 +253,41 @@ def _silence(trace: Trace, latest: int, end: int) -> Iterator[Note]:
 
 
 class Mismatch(msgspec.Struct, frozen=True):
-    """A record that the core does not repeat. The node is not looked at again until it starts anew."""
+    """A record that the replay does not reproduce. The node is skipped until its next start."""
 
-    position: int  # of the record in the trace, from 0
+    position: int  # 0-based position of the record in the trace
     node: int
-    sequence: int  # 0: the start
+    sequence: int  # 0 for a Start record
     what: str  # start, effects, digest, error or order
     text: str
 
 
 class Verification(msgspec.Struct, frozen=True):
-    """What replaying a trace has shown."""
+    """The result of replaying a trace."""
 
-    steps: int  # repeated with equal effects and digest
-    skipped: int  # of nodes without a start, or after a mismatch
+    steps: int  # replayed with equal effects and digest
+    skipped: int  # steps of nodes without a Start record, or after a mismatch
     nodes: tuple[int, ...]
     mismatches: tuple[Mismatch, ...]
     truncated: bool
 
     @property
     def verdict(self) -> str:
-        """valid, invalid, or unknown when there was nothing to repeat."""
+        """ "valid", "invalid", or "unknown" if there was nothing to replay."""
         if self.mismatches:
             return "invalid"
         return "valid" if self.steps else "unknown"
 
 
 class Replay:
-    """The nodes of a trace, stepped through the shipped core. ``states`` has those that it repeats."""
+    """Replays a trace through the unmodified core. ``states`` holds the nodes that have not diverged."""
 
     def __init__(self) -> None:
         self.states: dict[int, RaftState] = {}
         self._sequences: dict[int, int] = {}
 
     def apply(self, position: int, record: Record) -> Mismatch | None:
-        """Repeat one record. After a mismatch the node has no state."""
+        """Replay one record. A mismatch removes the node from ``states``."""
         if isinstance(record, Note):
             return None
         found = self._start(record) if isinstance(record, Start) else self._step(record)
@@ -303,7 +305,7 @@ class Replay:
         self.states[record.node] = state
         self._sequences[record.node] = 0
         if state_digest(state) != record.digest:
-            return "start", "the state it started with differs from what its disk gives"
+            return "start", "the recorded initial state differs from the state rebuilt from disk"
         return None
 
     def _step(self, record: Step) -> tuple[str, str] | None:
@@ -316,11 +318,11 @@ class Replay:
         try:
             after, effects = step(state, record.event)
         except (Corruption, AssertionError, KeyError) as problem:
-            return "error", f"the core refuses the event: {type(problem).__name__}: {problem}"
+            return "error", f"the core rejects the event: {type(problem).__name__}: {problem}"
         if effects != record.effects:
             return "effects", _difference(effects, record.effects)
         if state_digest(after) != record.digest:
-            return "digest", "equal effects, but the states after it differ"
+            return "digest", "the effects are equal, but the resulting states differ"
         self.states[record.node] = after
         return None
 
@@ -328,12 +330,12 @@ class Replay:
 def _difference(ours: Effects, recorded: Effects) -> str:
     for name in Effects.__struct_fields__:
         if getattr(ours, name) != getattr(recorded, name):
-            return f"{name}: the core gives {getattr(ours, name)!r}, recorded was {getattr(recorded, name)!r}"
+            return f"{name}: replayed {getattr(ours, name)!r}, recorded {getattr(recorded, name)!r}"
     return "the effects differ"
 
 
 def verify(records: Iterable[Record], *, truncated: bool = False) -> Verification:
-    """Replay records through the shipped core and compare every digest and all effects."""
+    """Replay ``records`` through the unmodified core and compare all effects and digests."""
     replay = Replay()
     steps = skipped = 0
     nodes: dict[int, None] = {}

@@ -1,9 +1,9 @@
-"""The version of etcd's API that the cluster offers, and whether it is on its way down.
+"""The cluster's etcd API version and downgrade state.
 
-The version is what all members can do. It rises when the last member has been upgraded, and falls by one
-minor step when a downgrade was asked for and the last member has been replaced; who decides that is
-``net.background.version_monitor``. It affects neither storage (``core.data_format``) nor what entries do
-(``core.apply_version``).
+The cluster version is the highest version that all members support. It rises when the last member has been
+upgraded. It drops by one minor version when a downgrade was requested and the last member has been replaced.
+``net.background.version_monitor`` makes these decisions. The version affects neither storage
+(``core.data_format``) nor what entries do (``core.apply_version``).
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ _NUMBERS: Final = re.compile(r"v?(\d{1,9})\.(\d{1,9})(?:\.\d{1,9})?(?:[-+].*)?")
 
 
 def minor_version(text: str) -> tuple[int, int] | None:
-    """Major and minor number of a version such as ``3.4.35`` or ``3.4``; None when it is none."""
+    """Return (major, minor) of a version such as ``3.4.35`` or ``3.4``, or None if it is malformed."""
     found = _NUMBERS.fullmatch(text)
     return None if found is None else (int(found[1]), int(found[2]))
 
 
 class _StoredDowngrade(msgspec.Struct, frozen=True):
-    """The row of a downgrade under way, as etcd 3.5 writes it."""
+    """The row of a downgrade in progress, in etcd 3.5's format."""
 
     target: str = msgspec.field(name="target-version")
     enabled: bool
 
 
 def version_rows(cluster: str, downgrade: str) -> list[tuple[bytes, bytes]]:
-    """The rows as etcd's database has them, in order; "" has none."""
+    """Return the rows in etcd's format, sorted by key. An empty string produces no row."""
     found = [(_VERSION, cluster.encode())] if cluster else []
     if downgrade:
         found.append((_DOWNGRADE, msgspec.json.encode(_StoredDowngrade(downgrade, True))))
@@ -47,10 +47,10 @@ def version_rows(cluster: str, downgrade: str) -> list[tuple[bytes, bytes]]:
 
 
 def read_version_rows(rows: Iterable[tuple[bytes, bytes]]) -> tuple[str, str]:
-    """The cluster's version and the target of a downgrade, each "" when there is none.
+    """Return the cluster version and the downgrade target; "" for each one that is not set.
 
     Raises:
-        msgspec.MsgspecError, UnicodeDecodeError: a row cannot be what its key says.
+        msgspec.MsgspecError, UnicodeDecodeError: A row is malformed.
     """
     found = dict(rows)
     stored = found.get(_DOWNGRADE)
@@ -60,23 +60,23 @@ def read_version_rows(rows: Iterable[tuple[bytes, bytes]]) -> tuple[str, str]:
 
 
 class Versions:
-    """What the cluster has agreed on.
+    """The replicated cluster version and downgrade target.
 
     Args:
-        change: notes a row of the durable form (``Machine.change``).
+        change: Records a changed backend row (``Machine.change``).
     """
 
     def __init__(self, change: Callable[[str, bytes, bytes | None], None]) -> None:
-        self.cluster = ""  # e.g. 3.4.0; "": not yet decided
-        self.downgrade = ""  # what the cluster is on its way down to; "": nothing is under way
+        self.cluster = ""  # e.g. 3.4.0; "" if not decided yet
+        self.downgrade = ""  # the target version; "" if no downgrade is in progress
         self._change = change
 
     def handlers(self) -> dict[int, Callable[[bytes], tuple[bytes, Delta]]]:
-        """What carries out each command."""
+        """Return the handler of each command."""
         return {Command.CLUSTER_VERSION: self._set_cluster, Command.DOWNGRADE: self._set_downgrade}
 
     def load(self, key: bytes, value: bytes) -> None:
-        """Take back a row."""
+        """Load one backend row."""
         cluster, downgrade = read_version_rows([(key, value)])
         self.cluster, self.downgrade = cluster or self.cluster, downgrade or self.downgrade
 

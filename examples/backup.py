@@ -1,4 +1,4 @@
-"""A backup that may be started anywhere, and runs only once at a time."""
+"""Distributed lock: a backup can start on any host, but only one runs at a time."""
 
 import sys
 from collections.abc import Callable
@@ -9,7 +9,7 @@ import tercet
 
 
 class Archive:
-    """What is written to. It remembers the highest fencing token, and refuses who comes with a lower one."""
+    """The protected resource. It rejects writes with a fencing token below the highest one it has seen."""
 
     def __init__(self, write: Callable[[str], object]) -> None:
         self.newest = 0
@@ -23,7 +23,7 @@ class Archive:
 
 
 async def back_up(name: str, archive: Archive) -> None:
-    """Write three parts, with nobody else's between them."""
+    """Write three parts while holding the lock, so that backups never interleave."""
     async with tercet.connect() as db, db.lock("backup", ttl=5) as held:
         for part in (1, 2, 3):
             archive.add(held.revision, f"{name}: part {part} of 3")

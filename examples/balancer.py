@@ -1,4 +1,4 @@
-"""The table of a proxy's back ends, written anew each time that one comes or goes."""
+"""Load balancer configuration: rewrite a proxy's backend list whenever a backend joins or leaves."""
 
 import os
 import sys
@@ -11,13 +11,13 @@ import tercet
 
 
 def nginx_table(backends: Mapping[str, str]) -> str:
-    """An ``upstream`` block for nginx; each back end tells its weight."""
+    """Return an nginx ``upstream`` block. Each backend registers its weight as its value."""
     rows = [f"    server {address} weight={weight};\n" for address, weight in sorted(backends.items())]
     return f"upstream web {{\n{''.join(rows)}}}\n"
 
 
 async def follow(write: Callable[[str], object]) -> None:
-    """Write the table now and after each change. An empty one is never written: better old than none."""
+    """Write the table now and after each change. Keep the last table if no backend is registered."""
     async with tercet.connect() as db:
         async for backends in db.registry("web").changes():
             if backends:
@@ -25,11 +25,11 @@ async def follow(write: Callable[[str], object]) -> None:
 
 
 def replace(path: Path, text: str) -> None:
-    """Write a file so that nobody ever reads half of it."""
+    """Replace a file atomically, so that readers never see a partial write."""
     draft = path.with_suffix(".new")
     draft.write_text(text)
     os.replace(draft, path)  # then: nginx -s reload
-    print(f"{path}: {text.count('server')} back ends", flush=True)
+    print(f"{path}: {text.count('server')} backend(s)", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A workload of one's own for campaigns: money moves between accounts, and none is made or lost."""
+"""A custom campaign workload: transfers between accounts must preserve the total balance."""
 
 from random import Random
 
@@ -10,14 +10,14 @@ ACCOUNTS = ("ada", "bob", "cyd")
 
 
 async def setup(db: tercet.Client) -> None:
-    """Give everybody 100, once; called again until it succeeds."""
+    """Create each account with a balance of 100. Retried until it succeeds, so it is idempotent."""
     for name in ACCOUNTS:
         if await db.get(name) is None:
             await db.put(name, "100")
 
 
 async def client(db: tercet.Client, chance: Random) -> str:
-    """Move some money; every client does so again and again while the cluster suffers."""
+    """Make one random transfer. Every client calls this repeatedly while faults are injected."""
     giver, taker = chance.sample(ACCOUNTS, 2)
     amount = chance.randrange(1, 20)
 
@@ -32,13 +32,13 @@ async def client(db: tercet.Client, chance: Random) -> str:
 
 
 async def check(db: tercet.Client) -> None:
-    """After all faults, once: the money is still there."""
+    """Check the total balance. Called once, after all faults have healed."""
     total = sum([int(await db.get(name) or 0) for name in ACCOUNTS])
-    assert total == 100 * len(ACCOUNTS), f"there are {total}"
+    assert total == 100 * len(ACCOUNTS), f"the total balance is {total}"
 
 
 def faults(chance: Random, members: tuple[str, ...]) -> list[Fault]:
-    """Beside what is drawn: the leader loses its power while a member that lags takes over."""
+    """Add to the random faults: cut the leader's power while one member has a slow disk."""
     at = chance.randrange(500, 1500)  # ms
     return [
         Fault(at, "slow-disk", 1000, (chance.choice(members),), 50),
@@ -47,7 +47,7 @@ def faults(chance: Random, members: tuple[str, ...]) -> list[Fault]:
 
 
 def judge(calls: tuple[Operation, ...]) -> str | None:
-    """After the run, over everything that clients did: what is wrong with it, or None."""
+    """Check the history of all client operations after the run. Return an error message, or None."""
     moves = [call for call in calls if call.f == "client" and call.outcome == "ok"]
     wrong = [call.result for call in moves if " gives " not in str(call.result)]
-    return f"these are no payments: {wrong}" if wrong else None
+    return f"unexpected transfer results: {wrong}" if wrong else None

@@ -1,4 +1,4 @@
-"""A queue of jobs, and workers that may die at any moment."""
+"""A job queue whose workers may crash at any time."""
 
 import sys
 from collections.abc import Awaitable, Callable
@@ -9,18 +9,18 @@ import tercet
 
 
 async def work(do: Callable[[str], Awaitable[object]]) -> None:
-    """Do one job after the other. One that fails comes back, so doing it twice must be harmless."""
+    """Process jobs one at a time. A failed job is redelivered, so ``do`` must be idempotent."""
     async with tercet.connect() as db:
         while True:
             try:
                 async with db.queue("jobs").take(ttl=5) as job:
                     await do(job.value)
-            except tercet.TercetError:  # the job was lost to others, or the cluster was away
+            except tercet.TercetError:  # the lease on the job expired, or the cluster was unavailable
                 await trio.sleep(0.5)
 
 
 async def resize(picture: str) -> None:
-    """What takes long."""
+    """Stand in for a slow task."""
     await trio.sleep(0.1)
     print("resized", picture, flush=True)
 

@@ -1,4 +1,4 @@
-"""News for everybody who listens, and for those who were away."""
+"""Publish/subscribe with replay for subscribers that were offline."""
 
 import sys
 
@@ -8,15 +8,15 @@ import tercet
 
 
 async def publish(db: tercet.Client, topic: str, text: str, after: int | None = None) -> int:
-    """Tell all subscribers, now or when they come back; the message's revision.
+    """Publish a message to current and future subscribers, and return its revision.
 
-    With the revision of the message before it, ``after``, it can be tried again until it is done once.
+    Pass the previous message's revision as ``after`` to make retries safe: at most one attempt succeeds.
     """
     return await db.put(f"news/{topic}", text, if_revision=after)
 
 
 def subscribe(db: tercet.Client, topic: str, since: int | None = None) -> tercet.WatchStream[str]:
-    """Each message once, in order. Who keeps the last one's revision goes on from there."""
+    """Yield each message once, in order. To resume, pass the last processed revision as ``since``."""
     return db.watch(f"news/{topic}", since=since)
 
 

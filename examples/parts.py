@@ -1,4 +1,4 @@
-"""A computation in parts: everybody does his own, and is told when all are done."""
+"""Scatter/gather: each worker computes one part and waits for all the others."""
 
 import sys
 from collections.abc import Callable
@@ -9,7 +9,7 @@ import tercet
 
 
 async def compute(part: int, parts: int, tell: Callable[[str], object] = print) -> None:
-    """Square a number, wait until all are squared, and add them up."""
+    """Square a number, wait until all workers have stored their squares, and report the sum."""
     async with tercet.connect() as db:
         await db.put(f"squares/{part}", str(part * part), idempotent=True)
         async for squares in db.views(prefix="squares/"):

@@ -1,4 +1,4 @@
-"""A clock that ticks once, however many programs keep it."""
+"""Leader election: several schedulers run, but each tick is emitted only once."""
 
 import sys
 from collections.abc import Callable
@@ -9,14 +9,14 @@ import tercet
 
 
 async def keep_time(name: str, ticks: int, tell: Callable[[str], object] = print) -> None:
-    """Be one of several schedulers. Who leads writes so many ticks, one a second; then another goes on."""
+    """Campaign for leadership, emit ``ticks`` ticks at 1 per second, and then resign."""
     async with tercet.connect() as db:
         while ticks:
             try:
                 async with db.election("scheduler").campaign(name, ttl=5) as office:
                     while ticks:
                         tick = int(await db.get("ticks") or "0") + 1
-                        await db.put("ticks", str(tick), held=office)  # refused if another leads by now
+                        await db.put("ticks", str(tick), held=office)  # fails if leadership was lost
                         tell(f"{name}: tick {tick}")
                         ticks -= 1
                         await trio.sleep(1)

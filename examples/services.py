@@ -1,4 +1,4 @@
-"""Servers that announce themselves, and a client that finds them."""
+"""Service discovery: servers register themselves, and a client finds them."""
 
 import sys
 from collections.abc import Callable
@@ -11,7 +11,7 @@ import tercet
 
 
 async def serve(host: str, port: int) -> None:
-    """Greet whoever connects, and be found for as long as this program lives."""
+    """Greet each connection, and stay registered for as long as this process runs."""
 
     async def greet(stream: trio.SocketStream) -> None:
         async with stream:
@@ -24,7 +24,7 @@ async def serve(host: str, port: int) -> None:
 
 
 async def greet_all(tell: Callable[[str], object]) -> None:
-    """Greet every server as soon as it is there; one that does not answer has just gone."""
+    """Connect to each server when it registers. Ignore servers that have already gone away."""
     greeted: set[str] = set()
     async with tercet.connect() as db:
         async for instances in db.registry("greeters").changes():

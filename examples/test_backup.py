@@ -1,4 +1,4 @@
-"""Whatever happens to those who make backups, no two are mixed."""
+"""Backups never interleave, even under faults."""
 
 import trio
 from backup import Archive, back_up
@@ -7,12 +7,12 @@ import tercet
 
 
 @tercet.simulate(members=3, clients=3, seeds=4)
-async def test_backups_are_never_mixed(world: tercet.SimulatedWorld) -> None:
+async def test_backups_never_interleave(world: tercet.SimulatedWorld) -> None:
     lines: list[str] = []
     archive = Archive(lines.append)
 
     async def insist() -> None:
-        """Begin anew when the lock was lost; a late write of who was paused is refused."""
+        """Retry after losing the lock. The archive rejects late writes from a paused holder."""
         name = str(world.random.random())
         while True:
             try:
@@ -27,13 +27,13 @@ async def test_backups_are_never_mixed(world: tercet.SimulatedWorld) -> None:
 
 
 def is_whole(lines: list[str], last: int) -> bool:
-    """Whether the three parts up to this line are of one backup."""
+    """Return whether the three lines that end at index ``last`` are the parts of one backup."""
     name = lines[last].partition(":")[0]
     return lines[last - 2 : last + 1] == [f"{name}: part {part} of 3" for part in (1, 2, 3)]
 
 
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)
-async def test_the_next_one_waits_no_longer_than_the_ttl_for_who_died(world: tercet.SimulatedWorld) -> None:
+async def test_lock_of_a_crashed_holder_is_released_after_the_ttl(world: tercet.SimulatedWorld) -> None:
     begun = trio.Event()
     first, second = world.clients
     first.start(back_up, "first", Archive(lambda line: begun.set()))
@@ -45,7 +45,7 @@ async def test_the_next_one_waits_no_longer_than_the_ttl_for_who_died(world: ter
 
 
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)
-async def test_who_is_cut_off_stops_before_another_begins(world: tercet.SimulatedWorld) -> None:
+async def test_partitioned_holder_stops_before_the_next_one_starts(world: tercet.SimulatedWorld) -> None:
     stopped: list[float] = []
 
     async def hold() -> None:

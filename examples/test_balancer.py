@@ -1,4 +1,4 @@
-"""The table has who is alive, loses who is not, and outlives the cluster."""
+"""The table lists exactly the live backends and is kept during a cluster outage."""
 
 import trio
 from balancer import follow
@@ -12,7 +12,7 @@ async def offer(address: str) -> None:
 
 
 @tercet.simulate(members=3, clients=3, faults="none", seeds=2)
-async def test_the_table_follows_the_back_ends(world: tercet.SimulatedWorld) -> None:
+async def test_table_tracks_the_live_backends(world: tercet.SimulatedWorld) -> None:
     tables: list[str] = []
     proxy, one, two = world.clients
     proxy.start(follow, tables.append)
@@ -34,4 +34,4 @@ async def test_the_table_follows_the_back_ends(world: tercet.SimulatedWorld) -> 
         world.crash(member)
     written = len(tables)
     await trio.sleep(30)
-    assert len(tables) == written  # without a cluster the proxy goes on with what it has
+    assert len(tables) == written  # the proxy keeps its last table while the cluster is down

@@ -1,4 +1,4 @@
-"""The workload stands faults; without its transaction it is caught."""
+"""The workload passes under faults, and a variant without the transaction fails."""
 
 from pathlib import Path
 
@@ -29,19 +29,19 @@ def test_no_money_is_lost(seed: int) -> None:
     assert own and outcome.faults_fired["power-cut"]
 
 
-def test_carelessness_is_found(tmp_path: Path) -> None:
+def test_transfer_without_a_transaction_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "careless.py"
     file.write_text(BANK.read_text() + CARELESS)
     plan = Plan(seed=1, seconds=2.0, clients=3, pause_ms=50, profile=str(file), schedule=())
     outcome, record = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "own")
-    assert "found: AssertionError: there are" in outcome.reason
+    assert "found: AssertionError: the total balance is" in outcome.reason
     assert "careless.py:" in outcome.reason
     assert [operation.f for operation in record.verdict.core] == ["check"]
     assert run_plan(plan)[0].digest == outcome.digest
 
 
-def test_what_the_own_checker_finds_is_the_verdict(tmp_path: Path) -> None:
+def test_custom_checker_decides_the_verdict(tmp_path: Path) -> None:
     file = tmp_path / "strict.py"
     file.write_text(BANK.read_text() + "\ndef judge(calls):\n    return f'{len(calls)} calls are too many'\n")
     outcome, _ = run_plan(Plan(seed=1, seconds=1.0, clients=2, pause_ms=100, profile=str(file), schedule=()))

@@ -1,4 +1,4 @@
-"""Every job is done, whatever happens to the workers."""
+"""Every job is processed despite worker failures."""
 
 import trio
 from jobs import work
@@ -28,7 +28,7 @@ async def test_no_job_is_lost(world: tercet.SimulatedWorld) -> None:
 
 
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)
-async def test_another_worker_gets_the_job_of_who_was_paused(world: tercet.SimulatedWorld) -> None:
+async def test_job_of_a_paused_worker_is_redelivered(world: tercet.SimulatedWorld) -> None:
     done: list[str] = []
     begun = trio.Event()
 
@@ -48,5 +48,5 @@ async def test_another_worker_gets_the_job_of_who_was_paused(world: tercet.Simul
         assert done == ["precious"]
         paused.heal()
         await trio.sleep(10)
-        assert len(done) <= 2  # the first one may have been at its last step when it was paused
+        assert len(done) <= 2  # the first worker may have been paused just before it finished
         assert await db.queue("jobs").size() == 0

@@ -1,4 +1,4 @@
-"""Subscribers hear everything once and in order, even if they fall while they listen."""
+"""Subscribers receive every message once and in order, even if they crash."""
 
 import trio
 from news import publish, subscribe
@@ -9,9 +9,9 @@ MESSAGES = [f"message {number}" for number in range(10)]
 
 
 @tercet.simulate(members=3, clients=2, seeds=3)
-async def test_nothing_is_missed_and_nothing_told_twice(world: tercet.SimulatedWorld) -> None:
+async def test_no_message_is_lost_or_duplicated(world: tercet.SimulatedWorld) -> None:
     heard: dict[str, list[str | None]] = {str(host): [] for host in world.clients}
-    bookmarks: dict[str, int] = {}  # a real program keeps its own on its disk
+    bookmarks: dict[str, int] = {}  # a real subscriber would persist its position
 
     async def listen(name: str) -> None:
         async with tercet.connect() as db:
@@ -33,11 +33,11 @@ async def test_nothing_is_missed_and_nothing_told_twice(world: tercet.SimulatedW
 
 
 async def insist(db: tercet.Client, message: str, last: int) -> int:
-    """Publish exactly once, however often the outcome is unknown."""
+    """Publish exactly once, retrying whenever the outcome is unknown."""
     while True:
         try:
             return await publish(db, "all", message, after=last)
-        except tercet.Conflict:  # an earlier attempt came through after all
+        except tercet.Conflict:  # an earlier attempt succeeded
             entry = await db.entry("news/all")
             assert entry is not None
             return entry.mod_revision

@@ -1,4 +1,4 @@
-"""Nobody adds up before everybody has done his part, and all come to the same."""
+"""No worker computes the sum before all parts are stored, and all get the same result."""
 
 import trio
 from parts import compute
@@ -7,7 +7,7 @@ import tercet
 
 
 @tercet.simulate(members=3, clients=3, seeds=3)
-async def test_all_find_the_same_sum_whatever_happens(world: tercet.SimulatedWorld) -> None:
+async def test_all_workers_compute_the_same_sum_under_faults(world: tercet.SimulatedWorld) -> None:
     told: list[str] = []
 
     async def insist(part: int) -> None:
@@ -28,7 +28,7 @@ async def test_all_find_the_same_sum_whatever_happens(world: tercet.SimulatedWor
 
 
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)
-async def test_who_died_before_his_part_is_waited_for(world: tercet.SimulatedWorld) -> None:
+async def test_workers_wait_for_a_crashed_worker(world: tercet.SimulatedWorld) -> None:
     told: list[str] = []
     one, two = world.clients
     crashed = world.crash(one)

@@ -1,4 +1,4 @@
-"""One leader at a time, and always another one."""
+"""At most one scheduler leads at a time, and a failed leader is replaced."""
 
 import trio
 from scheduler import keep_time
@@ -7,7 +7,7 @@ import tercet
 
 
 @tercet.simulate(members=3, clients=3, seeds=3)
-async def test_no_tick_comes_twice_whatever_happens(world: tercet.SimulatedWorld) -> None:
+async def test_no_tick_is_duplicated_under_faults(world: tercet.SimulatedWorld) -> None:
     told: list[str] = []
     for host in world.clients:
         host.start(keep_time, str(host), 99, told.append)
@@ -18,7 +18,7 @@ async def test_no_tick_comes_twice_whatever_happens(world: tercet.SimulatedWorld
 
 
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)
-async def test_another_leads_soon_after_the_leader_was_cut_off(world: tercet.SimulatedWorld) -> None:
+async def test_standby_takes_over_from_a_partitioned_leader(world: tercet.SimulatedWorld) -> None:
     told: list[str] = []
     one, two = world.clients
     one.start(keep_time, "one", 99, told.append)

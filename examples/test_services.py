@@ -1,4 +1,4 @@
-"""Who is alive is found, who is not is not, and who was cut off comes back by himself."""
+"""The registry lists exactly the live servers, and a partitioned server registers again."""
 
 import trio
 from services import greet_all, serve
@@ -7,7 +7,7 @@ import tercet
 
 
 async def found(world: tercet.SimulatedWorld, wanted: int) -> float:
-    """The time until so many servers are in the registry."""
+    """Wait until ``wanted`` servers are registered; return the elapsed seconds."""
     begun = world.now
     async with tercet.connect() as db:
         async for instances in db.registry("greeters").changes():
@@ -17,7 +17,7 @@ async def found(world: tercet.SimulatedWorld, wanted: int) -> float:
 
 
 @tercet.simulate(members=3, clients=3, faults="none", seeds=2)
-async def test_servers_are_found_while_they_live(world: tercet.SimulatedWorld) -> None:
+async def test_registry_tracks_the_live_servers(world: tercet.SimulatedWorld) -> None:
     one, two, asking = world.clients
     one.start(serve, str(one), 80)
     two.start(serve, str(two), 80)
@@ -28,16 +28,16 @@ async def test_servers_are_found_while_they_live(world: tercet.SimulatedWorld) -
     assert sorted(told) == ["hello from c1:80", "hello from c2:80"]
 
     world.inflict("kill", one)
-    assert await found(world, 1) < 8  # its lease has ended
+    assert await found(world, 1) < 8  # its lease expired
 
     cut = world.cut(two)
     assert await found(world, 0) < 8
     cut.heal()
-    assert await found(world, 1) < 8  # it was never told to come back
+    assert await found(world, 1) < 8  # it registered again automatically
 
 
 @tercet.simulate(members=3, clients=2, seeds=3)
-async def test_a_server_is_there_again_after_any_trouble(world: tercet.SimulatedWorld) -> None:
+async def test_server_is_registered_again_after_faults(world: tercet.SimulatedWorld) -> None:
     one, _ = world.clients
     one.start(serve, str(one), 80)
     await trio.sleep(15)

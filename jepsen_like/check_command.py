@@ -1,4 +1,4 @@
-"""The command ``tercet check``; it loads neither the simulator nor the members."""
+"""The ``tercet check`` command. It imports neither the simulator nor the server."""
 
 from __future__ import annotations
 
@@ -54,7 +54,9 @@ def _initial_values(
 @click.command("check")
 @click.argument("histories", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="HISTORY...")
 @click.option(
-    "--model", type=click.Choice(MODEL_NAMES), help="Default: what the file says or its format implies."
+    "--model",
+    type=click.Choice(MODEL_NAMES),
+    help="Default: the model that the file names or its format implies.",
 )
 @click.option("--format", "format_", type=click.Choice(FORMATS), help="Default: detected from the content.")
 @click.option(
@@ -62,17 +64,17 @@ def _initial_values(
     help="Value of a register before its first write, in EDN. Default: nil.",
 )  # fmt: skip
 @click.option(
-    "--seconds", type=click.FloatRange(min=0), default=60.0, show_default=True, help="Limit for each history."
+    "--seconds", type=click.FloatRange(min=0), default=60.0, show_default=True, help="Time limit per history."
 )
 @click.option(
     "--states",
     type=click.IntRange(min=1),
     default=1_000_000,
     show_default=True,
-    help="Limit of remembered configurations (150-250 bytes each).",
+    help="Maximum number of cached search states (150-250 bytes each).",
 )
 @click.option("--core/--no-core", default=True, show_default=True, help="Look for the smallest failing core.")
-@click.option("--json", "as_json", is_flag=True, help="One object a line.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def check(
     histories: tuple[Path, ...],
     model: str | None,

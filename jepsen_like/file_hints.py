@@ -1,4 +1,4 @@
-"""What a file or folder is that was given to a command for others, and which command takes it."""
+"""Recognize a file or directory that was passed to the wrong command, and suggest the right command."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from tercet.net.command_hints import command
 
 __all__ = ["meant"]
 
-#: What a folder has in it -> what it is.
-_FOLDERS: Final = {"outcome.json": "a kept run", "campaign.jsonl": "a campaign"}
-#: What is among the first bytes of a file -> what it is, and what takes it.
+#: Marker file -> description of the directory.
+_FOLDERS: Final = {"outcome.json": "a stored run", "campaign.jsonl": "a campaign"}
+#: Magic bytes near the start of a file -> (description, command that reads it).
 _FILES: Final = {
     b"TERCETTR": ("a trace", "trace show"),
     b"tercet-trace": ("a trace", "trace show"),
@@ -21,7 +21,7 @@ _FIRST_BYTES: Final = 64
 
 
 def meant(path: Path) -> str:
-    """Words to end an error with; "" when this is nothing that we know."""
+    """Return a hint to append to an error message, or "" if the path is not recognized."""
     for name, what in _FOLDERS.items():
         if (path / name).is_file():
             return _say(what, "campaign report", path)

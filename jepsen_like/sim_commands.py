@@ -1,4 +1,4 @@
-"""``tercet sim run`` and ``tercet sim explore``, given the workloads, checkers and planted bugs they need."""
+"""Connect ``tercet sim run`` and ``tercet sim explore`` to the workloads, checkers and planted bugs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["explore", "run"]
 
 
 class _Harness:
-    """What the simulator's commands want from this layer."""
+    """The workloads, checker and mutations that the simulator's commands need from this layer."""
 
     workloads = tuple(PROFILES)
 

@@ -1,7 +1,7 @@
-"""Hypothesis strategies for fault schedules: what a test draws, Hypothesis shrinks by itself.
+"""Hypothesis strategies for fault schedules, so that Hypothesis can shrink a failing schedule.
 
-Swarm: each example first draws which families of faults may occur at all, so that rare ones meet often.
-Smaller examples have fewer faults, earlier, shorter and weaker ones.
+Uses swarm testing: each example first selects the enabled fault families, so that rare faults coincide often.
+Examples shrink toward fewer, earlier, shorter and weaker faults.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ __all__ = ["faults", "schedules"]
 def faults(
     draw: st.DrawFn, nodes: tuple[str, ...], seconds: float, names: tuple[str, ...], leader: bool = True
 ) -> Fault:
-    """One fault of the kinds ``names`` that begins within ``seconds``; ``leader``: it may aim at that one."""
+    """Generate a fault of a kind in ``names`` that starts within ``seconds``.
+
+    If ``leader`` is true, the fault may target the current leader.
+    """
     name = draw(st.sampled_from(names))
     kind = KINDS[name]
     at = draw(st.integers(0, max(0, int(seconds * 1000) - 1)))
@@ -59,12 +62,12 @@ def schedules(
     max_size: int = 12,
     leader: bool = True,
 ) -> Schedule:
-    """A schedule over ``seconds`` of virtual time.
+    """Generate a schedule that covers ``seconds`` of virtual time.
 
     Args:
-        kinds: as in ``--faults``: all, or kinds and families with commas.
-        min_size, max_size: how many faults.
-        leader: faults may aim at whoever leads then.
+        kinds: As in ``--faults``: "all", or a comma-separated list of kinds and families.
+        min_size, max_size: Bounds on the number of faults.
+        leader: Whether a fault may target the member that is leader when it fires.
     """
     allowed = kinds_named(kinds)
     families = sorted({KINDS[name].family for name in allowed})

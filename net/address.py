@@ -1,7 +1,7 @@
-"""Reading URLs: where a member or a client listens or dials.
+"""Parse the URLs that members and clients listen on or dial.
 
-``http`` and ``unix`` are plain, ``https`` and ``unixs`` are TLS; an address without a scheme is what the
-dialler has credentials for. A Unix URL's host and path together are the file's name, as in etcd.
+``http`` and ``unix`` are plaintext; ``https`` and ``unixs`` use TLS. An address without a scheme uses TLS if
+the dialer has credentials. As in etcd, the host and path of a Unix URL together form the file name.
 """
 
 from __future__ import annotations
@@ -13,30 +13,30 @@ __all__ = ["Address", "read_url"]
 
 
 class Address(NamedTuple):
-    """Where a URL points: ``path`` of a Unix socket, or else ``host`` (no IPv6 brackets) and ``port``."""
+    """A parsed URL: the ``path`` of a Unix socket, or ``host`` (without IPv6 brackets) and ``port``."""
 
-    secure: bool | None  # None: the URL does not say
+    secure: bool | None  # None if the URL has no scheme
     host: str
     port: int
     path: str = ""
 
     @property
     def place(self) -> tuple[str, int]:
-        """What is bound: equal for URLs that share a port."""
+        """The bind address; equal for URLs that share a listener."""
         return (self.path, 0) if self.path else (self.host, self.port)
 
     @property
     def authority(self) -> str:
-        """What HTTP calls it."""
+        """The HTTP authority (Host header)."""
         if self.path:
             return "localhost"
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 def read_url(url: str) -> Address:
-    """Read a URL, or a bare ``host:port``. ``ValueError`` when it is neither.
+    """Parse a URL or a bare ``host:port``. Raises ``ValueError`` if it is neither.
 
-    A user, a query and a fragment do not matter.
+    User info, query and fragment are ignored.
     """
     scheme, found, rest = url.partition("://")
     if not found:

@@ -1,4 +1,4 @@
-"""How our programs are called from any shell: for commands that a message offers to be copied."""
+"""Build command lines that users can copy from a message into any shell."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["command"]
 
 
 def command(program: str, *words: str) -> str:
-    """A command line of ``tercet``, ``tercetctl`` or ``tercetutl``: by name where that finds this one."""
+    """Return a command line for one of our programs, with its full path unless PATH resolves to it."""
     beside = Path(sys.executable).parent / program
     found = shutil.which(program)
     if not beside.exists() or (found and Path(found).samefile(beside)):

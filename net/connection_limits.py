@@ -1,9 +1,8 @@
-"""Connections leave room for the member's own work.
+"""Limit inbound connections so that they cannot exhaust the member's file descriptors.
 
-Each takes a file descriptor, and the system gives a process only so many. A member that cannot open the next
-segment of its log has to stop, and one that cannot take a connection from its leader stands still; so what
-strangers may hold is shared out beforehand (``share_out``), and whoever finds no ``ConnectionLimiter`` is
-turned away.
+A member that cannot open its next WAL segment must stop, and one that cannot accept its leader's connection
+stalls. ``share_out`` therefore divides the descriptors among the connection types up front, and a
+``ConnectionLimiter`` closes connections beyond each share.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ from .world import Connection, Listener, World
 
 __all__ = ["CLIENTS_MAX", "OWN_DESCRIPTORS", "ConnectionLimiter", "FdBudget", "share_out"]
 
-#: Kept for the log, the database, members that we dial, snapshots and names that are looked up, as in etcd.
+#: Reserved, as in etcd, for the WAL, the backend, outbound peer connections, snapshots and DNS lookups.
 OWN_DESCRIPTORS: Final = 150
-#: How many connections of each kind there may be where descriptors are plenty.
+#: Upper bounds per connection type, regardless of the descriptor limit.
 CLIENTS_MAX: Final = 20_000
 PEERS_MAX: Final = 256
 SCRAPERS_MAX: Final = 64
@@ -28,7 +27,7 @@ SCRAPERS_MAX: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class FdBudget:
-    """How many connections each kind of others may hold at once."""
+    """The maximum number of concurrent connections of each type."""
 
     clients: int
     peers: int
@@ -36,15 +35,15 @@ class FdBudget:
 
     @property
     def relayed(self) -> int:
-        """Clients of a proxy, each of whom takes a connection to a member, too."""
+        """The client limit for a proxy, where each client also needs an upstream connection."""
         return max(1, self.clients // 2)
 
 
 def share_out(descriptors: int) -> FdBudget:
-    """Share out what a process may have open.
+    """Divide the process's file descriptor limit among the connection types.
 
     Raises:
-        ValueError: too little to run a member with.
+        ValueError: The limit is too low to run a member.
     """
     peers = max(16, min(PEERS_MAX, descriptors // 16))
     scrapers = max(8, min(SCRAPERS_MAX, descriptors // 32))
@@ -52,8 +51,8 @@ def share_out(descriptors: int) -> FdBudget:
     if clients < 1:
         least = descriptors - clients + 1
         raise ValueError(
-            f"this process may have {descriptors} files and connections open, and needs at least {least}:"
-            f" raise the limit (ulimit -n 1024, or LimitNOFILE= of a systemd unit)"
+            f"the open file limit is {descriptors}, but a member needs at least {least}: raise the limit "
+            "(ulimit -n 1024, or LimitNOFILE= in a systemd unit)"
         )
     return FdBudget(min(clients, CLIENTS_MAX), peers, scrapers)
 
@@ -63,11 +62,11 @@ def _no_room() -> bool:
 
 
 class ConnectionLimiter:
-    """So many connections at once; the next are turned away, and that is said once until there is room.
+    """Cap concurrent connections. Excess connections are closed, with one warning per overload.
 
     Args:
-        kind: whose they are, for the log: "client".
-        most: how many.
+        kind: Connection type for the log message, e.g. "client".
+        most: Maximum number of concurrent connections.
     """
 
     def __init__(self, world: World, kind: str, most: int) -> None:
@@ -83,11 +82,11 @@ class ConnectionLimiter:
         serve: Callable[[Connection], Awaitable[None]],
         make_room: Callable[[], bool] = _no_room,
     ) -> None:
-        """Accept and serve until cancelled, or until the listener is closed and its connections have ended.
+        """Accept and serve connections until cancelled, or until the listener and all of them are closed.
 
         Args:
-            serve: serves one connection, which is closed afterwards.
-            make_room: called when there is no place; True when it has closed a connection.
+            serve: Handles one connection, which is closed afterwards.
+            make_room: Called at the limit; returns True if it evicted a connection.
         """
         async with trio.open_nursery() as nursery:
             while True:
@@ -115,7 +114,7 @@ class ConnectionLimiter:
         if not self._told:
             self._told = True
             self._world.probe.log(
-                "warn", f"too many {self._kind} connections: refusing more until some have ended",
+                "warn", f"too many {self._kind} connections: rejecting new ones until some close",
                 open=self._most, remote=connection.remote,
-                advice="close idle ones, or raise the limit of open files (ulimit -n)",
+                advice="close idle connections or raise the open file limit (ulimit -n)",
             )  # fmt: skip

@@ -1,4 +1,4 @@
-"""From a URL to a connection: TCP or a Unix socket, with TLS or without. All members dial through here."""
+"""Dial and listen on URLs over TCP or Unix sockets, with or without TLS. All members dial through here."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ async def listen(world: World, address: Address) -> Listener:
 
 
 class Dialer:
-    """Dials for one client or member.
+    """Opens connections for one client or member.
 
     Args:
-        world: whose network and disk it is.
-        tls: None: certificates are checked by the system's authorities where a URL asks for TLS.
-        protocols: offered to servers, e.g. ``("h2",)``.
-        proxy: URL of an HTTP proxy that secure connections are made through; "": none.
+        world: Provides the network and the disk.
+        tls: If None, TLS URLs are verified against the system CAs.
+        protocols: ALPN protocols to offer, e.g. ``("h2",)``.
+        proxy: URL of an HTTP proxy for TLS connections, or "" for none.
     """
 
     def __init__(
@@ -39,15 +39,16 @@ class Dialer:
         self._credentials = ClientCredentials(world, tls or ClientTls(), protocols=protocols)
 
     async def dial(self, url: str) -> Connection:
-        """Connect and, where the URL asks for it, shake hands. ``OSError`` when it fails; no time limit.
+        """Connect, with a TLS handshake if the URL requires one. There is no timeout.
 
-        What is no URL cannot be connected to either: others name members, and may name them wrongly.
+        Raises ``OSError`` on any failure, including a malformed URL, because URLs may come from other
+        members.
         """
         try:
             return await self._dial(read_url(url))
-        except OSError:  # some of TLS's are a ValueError, too
+        except OSError:  # some TLS errors are also ValueErrors
             raise
-        except (ValueError, OverflowError) as problem:  # a name or port that the system cannot even look up
+        except (ValueError, OverflowError) as problem:  # invalid host name or port
             raise OSError(f"cannot dial {url!r}: {problem}") from None
 
     async def _dial(self, address: Address) -> Connection:
@@ -80,7 +81,7 @@ class Dialer:
         return tls
 
     def _check_name(self, tls: TlsConnection) -> None:
-        """Whom we dial must have the name that a flag demands."""
+        """Verify the server's certificate against the allowed common name or host name, if configured."""
         settings = self._credentials.settings
         if settings.allowed_cn or settings.allowed_hostname:
             certificate = tls.certificate()

@@ -1,4 +1,4 @@
-"""What is inside of an exception group when there is only one thing in it."""
+"""Unwrap exception groups that contain a single exception."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ __all__ = ["only_leaf"]
 
 
 def only_leaf(group: BaseException) -> BaseException:
-    """What a group of groups holds alone, or the innermost group with several; any other as it is."""
+    """Unwrap nested single-element groups and return the first exception that is not such a group."""
     found = group
     while isinstance(found, BaseExceptionGroup) and len(found.exceptions) == 1:
         found = found.exceptions[0]

@@ -1,7 +1,7 @@
-"""The named points of a member's program, and what has just happened there.
+"""The names of all failpoints and the state of the member at each.
 
-``Probe.point(name)`` does nothing in production. A simulation counts who comes by, and cuts the power there;
-a real member with ``GOFAIL_HTTP`` sleeps or dies there (``net.failpoints``).
+``Probe.point(name)`` is a no-op in production. The simulator counts hits and injects power failures there. A
+real member started with ``GOFAIL_HTTP`` can sleep or exit there (``net.failpoints``).
 """
 
 from __future__ import annotations
@@ -13,34 +13,34 @@ from typing import Final
 __all__ = ["POINTS"]
 
 POINTS: Final[Mapping[str, str]] = MappingProxyType({
-    "adopt.logged": "the log made of an etcd's is written",
-    "adopt.moved": "an etcd's folders are moved aside",
-    "adopt.staged": "the state of an etcd is converted, under another name",
-    "keeper.commit.after": "applied state is in the database",
-    "keeper.commit.before": "applied state is about to be written to the database",
-    "keeper.defragment.after": "the database is written anew",
-    "keeper.defragment.before": "the database is about to be written anew",
-    "keeper.install.done": "a received snapshot has taken the place of database and log",
-    "keeper.install.durable": "the new database has its name for good; the log is still the old one",
-    "keeper.install.renamed": "the new database has its name, which a power cut may take back",
-    "keeper.install.staged": "a received snapshot is written, under another name",
-    "keeper.release.announced": "Raft knows which entries the log lets go",
-    "keeper.scrub.done": "all that a compaction leaves over is dropped from memory",
-    "keeper.scrub.step": "some of what a compaction leaves over is dropped from memory",
-    "loop.applied": "entries are applied, their clients' answers wait to be flushed",
-    "snapshot.receive.begun": "another member offers a snapshot, and there is a database to keep it aside in",
-    "snapshot.receive.whole": "all of a snapshot is here, and Raft is about to hear of it",
-    "snapshot.receive.written": "some chunks of a snapshot are in the database kept aside",
-    "snapshot.send.begun": "a snapshot is about to be offered to another member",
-    "snapshot.send.chunk": "a chunk of a snapshot has left",
-    "start.counted": "this start has its number; nothing has been said or answered yet",
-    "start.matched": "log and database are read, and go together",
-    "wal.append.after": "a record is in the log, synced; nobody has been told",
-    "wal.append.before": "a record is about to be written to the log",
-    "wal.recover.read": "the log is read at a start; a torn end may still be there",
-    "wal.release.removed": "the oldest segment of the log is removed, which a power cut may take back",
-    "wal.restart.rotated": "a new segment begins the log that follows a snapshot, without a word of that yet",
-    "wal.restart.written": "the log says that it follows a snapshot; older segments are still there",
-    "wal.rotate.renamed": "a new segment has its name, which a power cut may take back",
-    "wal.rotate.written": "a new segment is written, under another name",
+    "adopt.logged": "the WAL for migrated etcd data is written",
+    "adopt.moved": "etcd's original directories are moved aside",
+    "adopt.staged": "etcd's state is converted into a temporary file",
+    "keeper.commit.after": "applied state is committed to the backend",
+    "keeper.commit.before": "applied state is about to be committed to the backend",
+    "keeper.defragment.after": "the backend is defragmented",
+    "keeper.defragment.before": "the backend is about to be defragmented",
+    "keeper.install.done": "a received snapshot has replaced the backend and the WAL",
+    "keeper.install.durable": "the rename of the new backend is durable; the WAL is still the old one",
+    "keeper.install.renamed": "the new backend is renamed, but the rename is not durable yet",
+    "keeper.install.staged": "a received snapshot is written to a temporary file",
+    "keeper.release.announced": "Raft is notified of the entries to be truncated",
+    "keeper.scrub.done": "all compacted revisions are removed from memory",
+    "keeper.scrub.step": "some compacted revisions are removed from memory",
+    "loop.applied": "entries are applied; their responses are not flushed yet",
+    "snapshot.receive.begun": "a peer has offered a snapshot and the staging backend exists",
+    "snapshot.receive.whole": "a snapshot is fully received and about to be passed to Raft",
+    "snapshot.receive.written": "some snapshot chunks are in the staging backend",
+    "snapshot.send.begun": "a snapshot is about to be offered to a peer",
+    "snapshot.send.chunk": "a snapshot chunk is sent",
+    "start.counted": "the incarnation number is assigned; no message is sent yet",
+    "start.matched": "the WAL and the backend are loaded and consistent",
+    "wal.append.after": "a WAL record is fsynced but not acknowledged yet",
+    "wal.append.before": "a record is about to be written to the WAL",
+    "wal.recover.read": "the WAL is read at startup; a torn tail may remain",
+    "wal.release.removed": "the oldest WAL segment is removed, but not durably yet",
+    "wal.restart.rotated": "the segment after a snapshot exists, without its restart record",
+    "wal.restart.written": "the restart record is written; older segments still exist",
+    "wal.rotate.renamed": "a new segment is renamed, but the rename is not durable yet",
+    "wal.rotate.written": "a new segment is written to a temporary file",
 })  # fmt: skip

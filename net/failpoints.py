@@ -1,11 +1,12 @@
-"""Fail points of a real member: named places where a test may have it sleep or die, over a port of their own.
+"""gofail-compatible failpoints for a real member, controlled over a separate HTTP port.
 
-The port, the names and the terms are those of ``gofail``, which etcd's robustness tests use: ``GOFAIL_HTTP``
-names the address (nothing of this exists without it), ``GOFAIL_FAILPOINTS`` what is set at the start.
-``GET /`` lists ``name=terms``, ``PUT /name`` sets, ``DELETE /name`` clears. A term is ``off``, ``panic``,
-``sleep(ms)`` or ``sleep("1s")``, with ``N*`` in front for the first N times, or ``P%`` for a share of them;
-``->`` separates terms, each of which is used up before the next counts. ``return`` has nothing to return to
-here and does nothing. The names are etcd's where there is such a place; each stands for one of ours.
+The protocol, names and terms are those of ``gofail``, which etcd's robustness tests use. ``GOFAIL_HTTP`` sets
+the address (failpoints are disabled without it) and ``GOFAIL_FAILPOINTS`` the initial terms. ``GET /`` lists
+``name=terms``, ``PUT /name`` sets a failpoint and ``DELETE /name`` clears it.
+
+A term is ``off``, ``panic``, ``sleep(ms)`` or ``sleep("1s")``, optionally prefixed with ``N*`` (the first N
+hits) or ``P%`` (a probability). ``->`` chains terms; each is exhausted before the next applies. ``return`` is
+accepted and ignored. Each etcd failpoint name maps to the equivalent Tercet failpoint.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from .world import World
 
 __all__ = ["PLACES", "FailPoints"]
 
-#: etcd's name -> the point of ours (``Probe.point``).
+#: Maps etcd's failpoint names to ours (``Probe.point``).
 PLACES: Final[Mapping[str, str]] = {
     "raftBeforeSave": "wal.append.before",
     "raftAfterSave": "wal.append.after",
@@ -48,12 +49,12 @@ _TERM: Final = re.compile(r"(?:(\d+)\*|(\d+(?:\.\d+)?)%)?(off|panic|sleep|return
 class _Term:
     action: str
     seconds: float = 0.0
-    left: int = -1  # times it still counts; -1: always
+    left: int = -1  # remaining hits; -1: unlimited
     share: float = 1.0
 
 
 def _read_terms(text: str) -> list[_Term]:
-    """Raises ``ValueError``: these are no terms."""
+    """Parse a chain of terms. Raises ``ValueError`` if it is malformed."""
     found: list[_Term] = []
     for part in text.strip().split("->"):
         match = _TERM.fullmatch(part.strip())
@@ -70,7 +71,7 @@ def _read_terms(text: str) -> list[_Term]:
 
 
 class FailPoints:
-    """What is set, by etcd's names, and the page that sets it (``net.server.http.handlers.Router``)."""
+    """The active failpoints, by etcd name, and their HTTP handler (``net.server.http.handlers.Router``)."""
 
     gateway: Final = None
     config: Final = MemberConfig()
@@ -85,17 +86,17 @@ class FailPoints:
             self.set(name.strip(), text)
 
     def set(self, name: str, text: str) -> None:
-        """Set a point; ``ValueError`` when there is none of that name, or the terms cannot be read."""
+        """Set a failpoint. Raises ``ValueError`` for an unknown name or malformed terms."""
         if name not in PLACES:
             raise ValueError(f"failpoint: failpoint {name} does not exist")
         self._terms[name] = text.strip(), _read_terms(text)
 
     def clear(self, name: str) -> bool:
-        """Clear a point; whether it was set."""
+        """Clear a failpoint and return whether it was set."""
         return self._terms.pop(name, None) is not None
 
     def reach(self, place: str) -> None:
-        """The program has come to one of our points: do what is set there."""
+        """Run the actions that are set for the given Tercet failpoint."""
         for name in self._names.get(place, ()) if self._terms else ():
             _, terms = self._terms.get(name, ("", []))
             self._do(name, terms)
@@ -116,7 +117,7 @@ class FailPoints:
             return
 
     async def answer(self, world: World, request: Request) -> Response:
-        """The response to a request."""
+        """Handle a gofail HTTP request."""
         name = request.path.lstrip("/")
         if request.method == "GET":
             if name and name not in self._terms:

@@ -1,8 +1,8 @@
-"""A member's bound ports, with TLS where their URLs ask for it.
+"""A member's listeners, with TLS where the URL scheme requires it.
 
-Everything is bound before anything is written, so that an occupied port or an unreadable certificate is
-known first. URLs of one host and port share a listener; where they differ in TLS, the first byte of a
-connection tells which it is. A port without any ``https`` or ``unixs`` URL pays nothing for this.
+All ports are bound before anything is written, so that a port in use or an unreadable certificate fails
+early. URLs with the same host and port share a listener. If they mix TLS and plaintext, the first byte of
+each connection selects the protocol; plaintext-only ports skip this check.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ __all__ = ["Listeners", "with_own_certificates"]
 
 
 def with_own_certificates(world: World, config: MemberConfig) -> MemberConfig:
-    """The configuration with certificates made for ``--auto-tls`` and ``--peer-auto-tls``, if asked for.
+    """Return the configuration with certificates generated for ``--auto-tls`` and ``--peer-auto-tls``.
 
-    Raises ``TlsError``, and what the disk raises.
+    Raises ``TlsError`` or a disk error.
     """
     folder = posixpath.join(config.data_dir, "fixtures")
     client = with_certificate(
@@ -45,10 +45,10 @@ def _hosts(urls: Sequence[str]) -> list[str]:
 
 
 class Listeners:
-    """The bound ports of a member, and how many may come through them.
+    """A member's listeners and their connection limits.
 
     Raises:
-        ValueError: this process may not have enough files open.
+        ValueError: The open file limit is too low.
     """
 
     def __init__(self, world: World) -> None:
@@ -60,11 +60,13 @@ class Listeners:
         self.client: list[Listener] = []
         self.peer: list[Listener] = []
         self.metrics: list[Listener] = []
-        self.http: list[Listener] = []  # for HTTP clients alone; empty: they come to ``client``
+        self.http: list[Listener] = []  # HTTP only; if empty, HTTP clients use ``client``
 
     async def open(self, config: MemberConfig) -> None:
-        """Bind everything. Raises ``OSError`` or ``TlsError``, whose notes say what to do about which flags;
-        what was bound is closed by ``close``.
+        """Bind all listeners.
+
+        Raises ``OSError`` or ``TlsError`` with a note that names the flag or files involved. The caller must
+        still call ``close``.
         """
         client = ServerCredentials(self._world, config.client_tls, protocols=CLIENT_PORT_PROTOCOLS)
         peer = ServerCredentials(self._world, config.peer_tls)
@@ -79,7 +81,7 @@ class Listeners:
                 address = read_url(url)
                 places.setdefault(address.place, []).append(address)
             for addresses in places.values():
-                with _noting(f"The address is that of --{flag}={','.join(urls)}"):
+                with _noting(f"The address comes from --{flag}={','.join(urls)}"):
                     listeners.append(await self._bind(addresses, credentials))
         for name, settings in (("client", config.client_tls), ("peer", config.peer_tls)):
             if not settings.empty:
@@ -97,7 +99,7 @@ class Listeners:
         if secure:
             _check(secure[0], credentials.settings)
             with _noting(_advice(credentials.settings)):
-                credentials.context()  # what is wrong with the files is said now
+                credentials.context()  # fail early on invalid certificate files
         listener = await listen(self._world, addresses[0])
         if not secure:
             return listener
@@ -116,7 +118,7 @@ def _check(address: Address, settings: TlsSettings) -> None:
 
 @contextmanager
 def _noting(advice: str) -> Iterator[None]:
-    """Give whatever is refused inside a note for who started the member."""
+    """Add ``advice`` as a note to any ``OSError`` or ``TlsError`` raised in the block."""
     try:
         yield
     except (OSError, TlsError) as problem:
@@ -127,6 +129,6 @@ def _noting(advice: str) -> Iterator[None]:
 def _advice(settings: TlsSettings) -> str:
     named = (settings.cert_file, settings.key_file, settings.trusted_ca_file)
     return (
-        f"Its certificate, key and authorities are to be in {', '.join(filter(None, named))}: PEM files that "
-        "belong together, as tercet certs makes them."
+        f"Check {', '.join(filter(None, named))}: the certificate, key and CA must be matching PEM files, "
+        "such as those from tercet certs."
     )

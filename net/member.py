@@ -1,13 +1,12 @@
-"""One member: storage, core, peers, services and the front door, started and stopped in order.
+"""Assemble one member (storage, core, peers, services, client listeners) and manage its lifecycle.
 
-``run_member`` is all there is: it runs until cancelled, on the real machine and in the simulator alike.
-Start: listeners are bound first (so that an occupied port is known before anything is written), then the
-log is recovered, then everything runs; client requests wait for the ``StartupGate``, and the member is ready
-once it has applied its own announcement.
+``run_member`` is the entry point, both in production and in the simulator. At startup it binds the listeners
+first, so that a port in use fails before anything is written, then recovers the WAL and starts all tasks.
+Client requests wait for the ``StartupGate``. The member is ready once it has applied its own announcement.
 
-Stop, when cancelled: a leader hands over first, the listeners close, requests in flight may finish for a
-moment, then the loop ends and the log is closed. Any failure inside stops the whole member, and
-``run_member`` raises it. A member that was removed from its cluster stops, and ``run_member`` returns.
+On cancellation a leader transfers leadership, the listeners close, in-flight requests get a short grace
+period, and then the loop stops and the WAL is closed. Any internal failure stops the whole member and is
+raised by ``run_member``. If the member is removed from its cluster, ``run_member`` returns.
 """
 
 from __future__ import annotations
@@ -65,8 +64,8 @@ from .world import Connection, World
 __all__ = ["RunningMember", "run_member"]
 
 DRAIN_SECONDS: Final = 0.5
-REMOVED_STOP_SECONDS: Final = 1.0  # from a member's removal to its end: others may still need its answers
-HAND_OVER_SECONDS: Final = 1.0  # a stopping leader waits so long for another one
+REMOVED_STOP_SECONDS: Final = 1.0  # delay after removal; peers may still need responses
+HAND_OVER_SECONDS: Final = 1.0  # maximum wait for a leadership transfer at shutdown
 HAND_OVER_POLL_SECONDS: Final = 0.01
 
 
@@ -93,24 +92,25 @@ async def run_member(
     *,
     task_status: trio.TaskStatus[RunningMember] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Run one member until cancelled; started once it listens, which is before ``RunningMember.ready``.
+    """Run one member until it is cancelled or removed from its cluster.
 
-    Returns by itself when the member has been removed from its cluster.
+    The task counts as started once it listens, which is before ``RunningMember.ready`` is set.
 
     Raises:
-        OSError: An address cannot be listened on.
-        Rejected: The data directory is in use, belongs to somebody else, or was lost (``net.bootstrap``).
-        Corruption: The log cannot be trusted, or the disk failed.
+        OSError: An address cannot be bound.
+        Rejected: The data directory is locked, belongs to another member or was lost
+            (``net.startup.bootstrap``).
+        Corruption: The WAL is corrupt or the disk failed.
         UnsupportedFormat: The data directory has another format version; nothing was modified.
         CannotApply: This member lacks the cluster's apply version, a command or a user's state machine.
-        ValueError: The configuration contradicts itself.
+        ValueError: The configuration is inconsistent.
     """
     try:
         await _run(world, config, task_status)
     except BaseExceptionGroup as group:
         leaves = [leaf for leaf in _leaves(group) if not isinstance(leaf, trio.Cancelled)]
         if not leaves or (len(leaves) > 1 and not all(isinstance(leaf, Corruption) for leaf in leaves)):
-            raise  # one damage is met by several tasks, but it is one
+            raise  # several Corruption errors share one cause, so only the first is raised below
         raise leaves[0] from None
 
 
@@ -125,14 +125,14 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
         check_restored(world, config.data_dir)
         folder, alone = config.log_folder, config.force_new_cluster
         await adopt_etcd_directory(world, config.data_dir, folder, alone=alone)
-        start = await plan_start(world, config)  # before others can connect, or all would wait for each other
+        start = await plan_start(world, config)  # before listening, or new members would deadlock
         await listeners.open(config)
         member = await _Member.open(world, config, start, resources)
         await member.run(listeners, task_status)
 
 
 class _Member:
-    """The parts of a member, made but not yet running."""
+    """The components of a member, constructed but not yet running."""
 
     def __init__(
         self,
@@ -156,7 +156,7 @@ class _Member:
             config.corrupt_check_time if config.machines else config.corrupt_check_time or 0.0,
             config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0,
         )
-        self._hints = start.peer_urls  # whom to dial until the log tells
+        self._hints = start.peer_urls  # peers to dial until the log provides the membership
         self._world = world
         self._config = config
         self.node = node
@@ -194,7 +194,7 @@ class _Member:
         )
         self._metrics_http = make_metrics_handler(node, config, gate)
         metrics = getattr(world.probe, "metrics", None)
-        if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
+        if isinstance(metrics, Metrics):  # simulated members have no metrics registry
             metrics.add_source(lambda: peer_samples(peers, self._peer_server))
         node.database_size = lambda: (keeper.backend.size(), keeper.backend.size_in_use())
         node.flush = self._services.turns.flush = self._front.flusher.flush
@@ -208,7 +208,7 @@ class _Member:
     async def open(
         cls, world: World, config: MemberConfig, start: BootstrapResult, resources: ExitStack
     ) -> _Member:
-        """Recover what the disk holds and build everything on it; ``resources`` closes what was opened."""
+        """Recover from disk and build the components. Cleanup is registered in ``resources``."""
         identity = Identity(start.identity.cluster_id, start.identity.member_id)
         found = await recover(world, config, start, resources)
         keeper = found.keeper
@@ -238,7 +238,9 @@ class _Member:
         return cls(world, config, node, peers, identity, start, keeper)
 
     async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
-        """Run until cancelled, then stop in order; or until something fails."""
+        """Run until cancelled or removed, then shut down gracefully. A failure skips the graceful
+        shutdown.
+        """
         async with trio.open_nursery() as nursery:
             stop = await nursery.start(self._everything, listeners)
             task_status.started(
@@ -262,10 +264,10 @@ class _Member:
                 stop()
 
     async def _leave_the_cluster(self) -> None:
-        """This member was removed: it says so, and stops a moment later.
+        """Log this member's removal and wait briefly before stopping.
 
-        If it led, perhaps nobody else knows that the removal is committed; its refusals will tell those who
-        stand for election, within two election timeouts (``core.raft.election.on_vote_reply``).
+        If it was the leader, it may be the only member that knows that the removal is committed. Its vote
+        rejections inform candidates within two election timeouts (``core.raft.election.on_vote_reply``).
         """
         log = self._world.probe.log
         log("warn", "server error", error="the member has been permanently removed from the cluster")
@@ -275,10 +277,10 @@ class _Member:
             seconds += 2 * self._config.election_timeout_ms / 1000
         await self._world.clock.sleep(seconds)
 
-    # Who the others are.
+    # Peers.
 
     def _admit(self, sender: int, urls: tuple[str, ...]) -> HelloReject | None:
-        """Whether a member may speak to us: None, or why not. Runs when it dials."""
+        """Check an inbound peer handshake. Return None to accept it, or else the rejection."""
         if sender in self.node.machine.members.removed:
             return HelloReject(f"member {sender:x} has been removed from the cluster", removed=True)
         known = self._peers.peers.get(sender)
@@ -289,10 +291,10 @@ class _Member:
         return HelloReject(f"member {sender:x} is not part of this cluster")
 
     def _follow_members(self) -> None:
-        """The members have changed: dial those that there are, and let go of the others."""
+        """Update the peer connections after a membership change."""
         members = self.node.machine.members
         if members.get(self.node.member_id) is not None:
-            self._hints = {}  # the log knows of us, and so of all that were there when we were added
+            self._hints = {}  # the log now covers every member that existed when we joined
         urls = {member: found for member, found in self._hints.items() if member not in members.removed}
         urls.update((member.id, member.peer_urls) for member in members.all())
         for gone in self._peers.peers:
@@ -303,7 +305,7 @@ class _Member:
     async def _everything(
         self, listeners: Listeners, *, task_status: trio.TaskStatus[Callable[[], None]]
     ) -> None:
-        """Run all tasks; once they have started, out of reach of the member's cancellation until ``stop``."""
+        """Run all tasks. Once started, they are shielded from outer cancellation until ``stop`` is called."""
         try:
             with trio.CancelScope() as scope:
                 async with trio.open_nursery() as nursery:
@@ -335,7 +337,7 @@ class _Member:
                         nursery.start_soon(listeners.client_places.fill, listener, self._front.serve)
                     nursery.start_soon(self._become_ready, listeners)
                     task_status.started(scope.cancel)
-                    # Whoever was cancelled meanwhile has not got ``stop``, and will not call it.
+                    # A caller that is already cancelled never receives ``stop``, so do not shield.
                     scope.shield = trio.current_effective_deadline() > -math.inf
         except BaseException:
             self._failed = True
@@ -361,7 +363,7 @@ class _Member:
         await self._front.drain(DRAIN_SECONDS)
 
     async def _hand_over(self) -> None:
-        """A leader that stops makes another voter leader first, if there is one that can be."""
+        """If this member is the leader, transfer leadership to another voter before stopping."""
         node, clock = self.node, self._world.clock
         others = [member for member in node.machine.members.voters() if member.id != node.member_id]
         if not node.is_leader or not others or node.removed.is_set():

@@ -1,8 +1,8 @@
-"""One member as a process of its own: from the command line to an exit status.
+"""Run one member as a process, from the command line to the exit status.
 
-Everything that belongs to a process and not to a member is here: signals, the garbage collector, standard
-error, exit statuses. SIGTERM and SIGINT stop the member in order and end with 0; a second one ends at once.
-Whatever keeps a member from starting is one clear line and status 1.
+This module owns the process-level concerns: signals, garbage collector settings, stderr and exit statuses.
+SIGTERM or SIGINT shuts the member down gracefully with status 0; a second signal exits immediately. A startup
+failure prints a one-line error and exits with status 1.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ from .world import World
 
 __all__ = ["run_command_line", "version_text"]
 
-#: Allocations between two collections of the youngest generation: a request makes no cycles, so rarely.
+#: Requests create no reference cycles, so garbage collections can be rare.
 GC_THRESHOLDS: Final = (50_000, 20, 50)
 
-#: How long a thread that wants the interpreter waits for it, in seconds.
+#: GIL switch interval in seconds.
 SWITCH_SECONDS: Final = 0.0002
 
 FAIL_POINT_CONNECTIONS: Final = 8
@@ -57,7 +57,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 def version_text(reported: str) -> str:
-    """The lines of ``--version``; tools read the first one."""
+    """Return the ``--version`` output. Tools parse its first line."""
     python = ".".join(str(part) for part in sys.version_info[:3])
     return (
         f"etcd Version: {reported}\nTercet Version: {__version__}\n"
@@ -68,12 +68,12 @@ def version_text(reported: str) -> str:
 def run_command_line(
     arguments: Sequence[str], environment: Mapping[str, str], player: Callable[[], Player] | None = None
 ) -> int:
-    """Do what a member's command line asks for; the exit status.
+    """Execute a member's command line and return the exit status.
 
     Args:
-        arguments: without the program's name.
-        environment: the process's.
-        player: makes what shows traces in the console, when somebody looks; None: the console has none.
+        arguments: The arguments without the program name.
+        environment: The process environment.
+        player: Lazily creates the console's trace player. None disables the player.
     """
     try:
         startup = parse(arguments, environment, default_host())
@@ -91,7 +91,7 @@ def run_command_line(
 
 
 def default_host() -> str:
-    """The address that this machine has towards the world, by its default route; "": there is none."""
+    """Return this host's address on its default route, or "" if there is none."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(("192.0.2.1", 9))  # reserved for documentation; nothing is sent
@@ -137,14 +137,14 @@ def _run(
     except KeyboardInterrupt:
         return 130
     except (OSError, TercetError, ValueError) as problem:
-        world.probe.log("error", "failed to start or had to stop", error=describe(problem))
+        world.probe.log("error", "member failed", error=describe(problem))
         steps = way_out(problem, world.disk, config, command, arguments)
         sys.stderr.write("\n".join(filter(None, (f"tercet: {describe(problem)}", steps))) + "\n")
         return 1
 
 
 async def _serve(world: World, config: MemberConfig, player: Callable[[], Player] | None) -> int:
-    """Run the member until a signal."""
+    """Run the member until a stop signal arrives."""
     serve_points = _fail_points(world)
     try:
         with trio.CancelScope() as scope, _stop_on_signal(world, scope):
@@ -184,7 +184,7 @@ def _tell_addresses(world: World, running: RunningMember) -> None:
 
 
 def _fail_points(world: World) -> Callable[..., Awaitable[None]] | None:
-    """What serves the port for fail points; None: nobody asks for one."""
+    """Return the task that serves the failpoint port, or None if failpoints are disabled."""
     address, probe = world.environment.get("GOFAIL_HTTP", ""), world.probe
     if not address or not isinstance(probe, RealProbe):
         return None
@@ -212,9 +212,9 @@ async def _run_and_end(
     *,
     task_status: trio.TaskStatus[RunningMember | None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Run the member; when it stops by itself, having been removed, the process ends.
+    """Run the member, and cancel ``scope`` if it stops because it was removed.
 
-    Started with None: this is a proxy.
+    In proxy mode the task reports None to ``task_status``.
     """
     if not starts_as_proxy(world, config):
         try:
@@ -232,7 +232,7 @@ async def _run_and_end(
 
 @contextmanager
 def _stop_on_signal(world: World, scope: trio.CancelScope) -> Iterator[None]:
-    """The first signal cancels ``scope``; a second one does not ask, whatever holds the member up."""
+    """Cancel ``scope`` on the first stop signal. A second signal kills the process."""
     token = trio.lowlevel.current_trio_token()
 
     def stop(number: int) -> None:
@@ -261,16 +261,16 @@ def _tell_supervisor(address: str) -> None:
 
 
 def _wake_disk_threads_soon() -> None:
-    """Let a thread that comes back from a sync have the interpreter soon: it has only to say so.
+    """Shorten the GIL switch interval so that disk threads can report a finished fsync promptly.
 
-    With Python's 5 ms a finished sync of 0.3 ms was heard of 2.6 ms after it began, with this 1.5 ms, and
-    16x16 Puts rose by a tenth.
+    With Python's default of 5 ms, a 0.3 ms fsync took 2.6 ms to be reported. With this setting it took 1.5
+    ms, and 16x16 Put throughput rose by 10%.
     """
     sys.setswitchinterval(SWITCH_SECONDS)
 
 
 def _settle_collector() -> None:
-    """What start-up has made stays: take it out of the collector's sight."""
+    """Freeze the long-lived startup objects and make garbage collections rare."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

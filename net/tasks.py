@@ -1,4 +1,4 @@
-"""Tasks that others start: by plain calls, or for as long as the body of a scope runs."""
+"""Helpers for background tasks, started from synchronous code or tied to a block."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def beside(task: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
 
 
 class Tasks:
-    """``nursery`` is there while ``run`` runs, and None before and after: no task may be started then."""
+    """Owns a nursery for background tasks. ``nursery`` is None unless ``run`` is running."""
 
     __slots__ = ("nursery",)
 
@@ -50,7 +50,7 @@ class Tasks:
         self.nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
-        """Until cancelled, and with it all that was started; raises what a task raises."""
+        """Keep the nursery open until cancelled. Exceptions of its tasks propagate."""
         async with trio.open_nursery() as nursery:
             self.nursery = nursery
             try:

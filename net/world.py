@@ -1,9 +1,9 @@
-"""The ports: all that a driver may use of the machine. The seam between the real and the simulated world.
+"""The I/O interfaces (ports) that separate drivers from the real or simulated host.
 
-A ``World`` is a small value that names one member's clock, network, disk, chance and probe. Drivers take
-it as an argument and use nothing else: no ``trio.sleep``, ``trio.current_time``, ``time``, ``open`` or
-sockets of their own (``tests/test_layout.py`` forbids them). ``net.real`` implements the ports on this
-machine, ``sim.world.world`` inside a simulation; ``tests/contract`` runs one suite on both.
+A ``World`` bundles one member's clock, network, disk, randomness and probe. Drivers receive it as an argument
+and must not use ``trio.sleep``, ``trio.current_time``, ``time``, ``open`` or sockets directly
+(``tests/test_layout.py`` enforces this). ``net.real`` implements the ports for production and
+``sim.world.world`` for simulation; ``tests/contract`` runs one suite against both.
 """
 
 from __future__ import annotations
@@ -39,29 +39,31 @@ __all__ = [
 
 T = TypeVar("T")
 
-#: What ``ReceiveLoop`` receives at once.
+#: The read size of ``ReceiveLoop``.
 HEARD_BYTES: Final = 64 * 1024
 
 
 class Clock(Protocol):
-    """This member's own idea of time: it may be skewed, jump, or run at another rate."""
+    """A member's local clock, which may be skewed, jump or drift."""
 
     def monotonic(self) -> float:
-        """Seconds since some start; never goes back, but its rate may be wrong."""
+        """Return seconds since an arbitrary origin. Never decreases, but may drift."""
 
     def wall(self) -> float:
-        """Unix time in seconds; may jump."""
+        """Return the Unix time in seconds. May jump."""
 
     async def sleep(self, seconds: float) -> None:
         """Sleep for ``seconds`` >= 0 of this clock's time; 0 is a checkpoint."""
 
     def timeout(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
-        """Cancel the body after ``seconds`` of this clock's time, like ``trio.move_on_after``; below 0: at
-        once."""
+        """Cancel the body after ``seconds`` on this clock, like ``trio.move_on_after``.
+
+        A negative value cancels immediately.
+        """
 
 
 class Receiver(Protocol):
-    """What ``ReceiveLoop`` needs."""
+    """The part of ``Connection`` that ``ReceiveLoop`` requires."""
 
     async def receive(self, max_bytes: int) -> bytes:
         """As in ``Connection``."""
@@ -72,39 +74,41 @@ class Connection(Protocol):
 
     @property
     def remote(self) -> str:
-        """The other end as ``host:port``."""
+        """The remote address as ``host:port``."""
 
     def try_send(self, data: bytes) -> int:
-        """Hand over as much as the kernel takes now; the number of bytes taken, 0 when it is full.
+        """Send without blocking and return the number of bytes sent (0 if the buffer is full).
 
-        Synchronous: the fast path of the node's loop. Must not be called while ``send_all`` runs.
+        This is the node loop's fast path. It must not be called while ``send_all`` is running.
         """
 
     async def send_all(self, data: bytes) -> None:
         """Send everything, waiting as needed."""
 
     async def receive(self, max_bytes: int) -> bytes:
-        """At least one byte, at most ``max_bytes``; ``b""`` when the other end has finished sending."""
+        """Return 1 to ``max_bytes`` bytes, or ``b""`` at EOF."""
 
     async def hear(self, take: Callable[[bytes], bool], *, urgent: bool = False) -> None:
-        """Give everything that arrives to ``take``, at once and in any task, until it returns False.
+        """Pass received data to ``take`` until it returns False.
 
-        ``b""`` is the last it gets: the other end has finished sending. What it raises is raised here, and
-        ends the hearing; so that nobody takes it for the end of the connection, that is
-        ``trio.BrokenResourceError`` here, or ``trio.ClosedResourceError`` after ``close``. A request that is
-        served so costs no task to be woken. What is ``urgent`` does not wait for all that is not.
+        ``take`` is called inline and from any task, which avoids a task wake-up per request. Its last
+        argument is ``b""`` at EOF. An exception from ``take`` ends the loop and is raised here. To be
+        distinguishable from such exceptions, connection errors are raised as ``trio.BrokenResourceError``, or
+        ``trio.ClosedResourceError`` after ``close``. ``urgent`` connections do not queue behind the others.
         """
 
     def close_sending(self) -> None:
         """Half-close: the other end reads ``b""`` after what was sent."""
 
     def close(self) -> None:
-        """Close both directions at once; idempotent, never waits. A pending receive raises
-        ``trio.ClosedResourceError``."""
+        """Close both directions without blocking. Idempotent.
+
+        A pending receive raises ``trio.ClosedResourceError``.
+        """
 
 
 class ReceiveLoop:
-    """``Connection.hear`` for a connection that can ``receive``."""
+    """Mixin that implements ``Connection.hear`` on top of ``receive``."""
 
     async def hear(self: Receiver, take: Callable[[bytes], bool], *, urgent: bool = False) -> None:
         """As in ``Connection``."""
@@ -121,10 +125,10 @@ class ReceiveLoop:
 class Listener(Protocol):
     @property
     def address(self) -> str:
-        """The bound ``host:port``; the port that was really chosen when 0 was asked for."""
+        """The bound ``host:port``, with the actual port if port 0 was requested."""
 
     async def accept(self) -> Connection:
-        """The next connection; raises ``trio.ClosedResourceError`` after ``close``."""
+        """Return the next connection. Raises ``trio.ClosedResourceError`` after ``close``."""
 
     def close(self) -> None: ...
 
@@ -134,28 +138,33 @@ class Network(Protocol):
         """Bind and listen; ``OSError`` with EADDRINUSE when the port is taken."""
 
     async def connect(self, host: str, port: int) -> Connection:
-        """Connect (with TCP_NODELAY); ``OSError`` when refused or unreachable. Timeouts are the caller's."""
+        """Connect with TCP_NODELAY and no timeout. Raises ``OSError`` if refused or unreachable."""
 
     async def listen_unix(self, path: str) -> Listener:
-        """Listen on a Unix socket; a file of that name that nobody listens on any more is replaced."""
+        """Listen on a Unix socket, replacing a stale socket file."""
 
     async def connect_unix(self, path: str) -> Connection:
         """Connect to a Unix socket; ``OSError`` as for ``connect``."""
 
     async def lookup_host(self, host: str) -> tuple[str, ...]:
-        """The addresses of a host name, IPv4 first; ``OSError`` when it has none."""
+        """Return a host's addresses, IPv4 first. Raises ``OSError`` if there are none."""
 
     async def lookup_address(self, address: str) -> tuple[str, ...]:
-        """The host names of an address; ``OSError`` when it has none."""
+        """Return the host names of an address. Raises ``OSError`` if there are none."""
 
     async def lookup_services(self, name: str) -> tuple[tuple[str, int], ...]:
-        """The SRV records of ``_service._proto.domain`` as (host, port), in the order to be tried;
-        ``OSError`` when there are none."""
+        """Return the SRV records of ``_service._proto.domain`` as (host, port), in order of preference.
+
+        Raises ``OSError`` if there are none.
+        """
 
 
 class DiskFile(Protocol):
-    """An open file, written at explicit offsets. ``OSError`` (EIO, ENOSPC) says nothing about what was
-    written: after a failed sync the file must not be trusted (the node stops)."""
+    """An open file with positional reads and writes.
+
+    After an ``OSError`` (EIO, ENOSPC) it is unknown what was written. After a failed sync the file must not
+    be trusted, and the node stops.
+    """
 
     def size(self) -> int: ...
 
@@ -167,13 +176,13 @@ class DiskFile(Protocol):
     def truncate(self, size: int) -> None: ...
 
     def allocate(self, size: int) -> None:
-        """Make the file at least ``size`` bytes of zeros on disk, so that later syncs need no metadata."""
+        """Preallocate at least ``size`` zeroed bytes, so that later syncs need no metadata update."""
 
     async def sync(self) -> None:
-        """fdatasync in a thread (a scheduled event in the simulator): what was written is durable."""
+        """Make all writes durable: fdatasync in a thread, or a scheduled event in the simulator."""
 
     async def persist(self, offset: int, data: bytes) -> None:
-        """``write_at`` and ``sync`` as one job in a thread."""
+        """Run ``write_at`` and ``sync`` as one job in a thread."""
 
     def close(self) -> None: ...
 
@@ -182,75 +191,75 @@ class DiskLock(Protocol):
     def release(self) -> None: ...
 
 
-#: One change of a backend: bucket, key, value; value None deletes, and deleting what is not there is fine.
+#: A backend change: (bucket, key, value). A value of None deletes the key, which need not exist.
 Change: TypeAlias = tuple[str, bytes, "bytes | None"]
 
 
 class BackendView(Protocol):
-    """A committed state of a backend; later commits do not change it. To be closed soon: it keeps space."""
+    """An immutable snapshot of a backend. Close it promptly, because it pins disk space."""
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
-        """The value of a key; None when there is none."""
+        """Return the value of a key, or None."""
 
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of [start, end) in order of their keys, lazily.
+        """Iterate lazily over the rows in [start, end) in key order.
 
         Args:
-            end: exclusive; None: every key from ``start`` on.
-            limit: stop after so many rows; 0: no limit.
+            end: Exclusive upper bound; None means unbounded.
+            limit: Maximum number of rows; 0 means no limit.
         """
 
     def buckets(self) -> tuple[str, ...]:
-        """The names of the buckets that hold something, sorted."""
+        """Return the sorted names of the non-empty buckets."""
 
     def close(self) -> None:
-        """Let the state go; idempotent."""
+        """Release the snapshot. Idempotent."""
 
 
 class Backend(Protocol):
-    """Applied state on disk: rows in named buckets, changed by atomic, durable commits; one owner.
+    """Single-owner storage for applied state: rows in named buckets with atomic, durable commits.
 
-    A key has 1 to 480 bytes, a bucket's name up to 30, a value any number. After a failed commit the state is
-    the one before it or the one after it, and the backend must be closed (the node stops). A closed one
-    raises ``OSError``.
+    Keys have 1 to 480 bytes and bucket names up to 30 bytes; values are unlimited. After a failed commit the
+    backend holds either the old or the new state and must be closed (the node stops). A closed backend raises
+    ``OSError``.
     """
 
     async def commit(self, changes: Iterable[Change]) -> None:
-        """Make changes durable, all or nothing, in a thread, where ``changes`` is iterated, too.
+        """Commit atomically and durably in a thread, which also iterates ``changes``.
 
-        Commits must not overlap. Raises ``OSError``: ENOSPC, EIO.
+        Commits must not overlap. Raises ``OSError`` (ENOSPC, EIO).
         """
 
     def commit_now(self, changes: Iterable[Change]) -> None:
-        """As ``commit``, but in place: blocks the loop."""
+        """Like ``commit``, but block the event loop."""
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
-        """The value of a key as last committed; None when there is none."""
+        """Return the last committed value of a key, or None."""
 
     def borrow(self, bucket: str, key: bytes) -> bytes | memoryview | None:
-        """As ``get`` without a copy: the bytes are good until the caller's next checkpoint or commit."""
+        """Like ``get``, but zero-copy. The result is valid until the next checkpoint or commit."""
 
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
-        """As ``BackendView.scan`` of the last committed state; to be used up before the next checkpoint."""
+        """Scan the last committed state like ``BackendView.scan``. Consume it before the next checkpoint."""
 
     def view(self) -> BackendView:
-        """The last committed state, to be kept while commits go on."""
+        """Return a snapshot of the last committed state."""
 
     def size(self) -> int:
-        """Bytes that the file takes."""
+        """Return the file size in bytes."""
 
     def size_in_use(self) -> int:
-        """Bytes of it that hold something; the rest is reused, or given back by ``defragment``."""
+        """Return the bytes in use. The rest is reused later or reclaimed by ``defragment``."""
 
     def readers(self) -> int:
-        """States that are held at the moment: the last committed one, and every open view."""
+        """Return the number of pinned states: the last committed one and every open view."""
 
     async def defragment(self) -> None:
-        """Write the file anew without holes, durably, and go on with it; must not overlap a commit."""
+        """Durably rewrite the file without free space. Must not overlap a commit."""
 
     def close(self) -> None:
         """Close; idempotent. Must not overlap a commit."""
@@ -273,7 +282,7 @@ class Disk(Protocol):
     def exists(self, path: str) -> bool: ...
 
     def list(self, path: str) -> list[str]:
-        """Names in a folder, sorted; ``FileNotFoundError`` when there is none."""
+        """Return the sorted names in a directory. Raises ``FileNotFoundError`` if it does not exist."""
 
     def make_dirs(self, path: str) -> None:
         """Like ``mkdir -p`` with mode 0700."""
@@ -281,18 +290,18 @@ class Disk(Protocol):
     def read(self, path: str) -> bytes: ...
 
     def write_atomic(self, path: str, data: bytes) -> None:
-        """Durable all-or-nothing replacement: write a temporary file, sync, rename, sync the folder."""
+        """Replace a file atomically and durably: write a temporary file, sync, rename, sync the directory."""
 
     def open(self, path: str, *, create: bool = False) -> DiskFile: ...
 
     def open_backend(self, path: str) -> Backend:
-        """Open a backend, or make one durably; the caller keeps others out (``lock``).
+        """Open a backend, creating it durably if needed. The caller ensures exclusive access (``lock``).
 
-        It may be renamed with ``rename`` and removed with ``remove`` while it is closed.
+        A closed backend can be moved with ``rename`` and deleted with ``remove``.
 
         Raises:
-            Corruption: the file is not a backend, or it is damaged.
-            OSError: the disk fails or is full.
+            Corruption: The file is not a backend or is corrupt.
+            OSError: The disk failed or is full.
         """
 
     def rename(self, old: str, new: str) -> None: ...
@@ -307,23 +316,22 @@ class Disk(Protocol):
 
 class Rng(Protocol):
     def stream(self, purpose: str) -> random.Random:
-        """The random stream of that name: the same object at each call. Its own sequence per purpose,
-        so that a new draw in one place does not move the others.
+        """Return the random stream for ``purpose``, the same object on every call.
 
-        A purpose that begins with ``secret/`` is for what nobody may guess: on the real machine, unless it
-        was given a seed, such a stream cannot be predicted from what it has shown.
+        Streams are independent, so an additional draw from one does not shift the others. In production,
+        streams whose purpose starts with ``secret/`` are unpredictable unless a seed was given.
         """
 
 
 class Compute(Protocol):
-    """Long calculations (hashes of passwords) that the member's tasks should not wait for."""
+    """Runs CPU-heavy work, such as password hashing, without blocking the member's tasks."""
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Call ``function`` in a thread, in place in a simulation; it must not touch the member's state."""
+        """Call ``function`` in a thread (inline in a simulation). It must not touch the member's state."""
 
 
 class InlineCompute:
-    """Calculates in place."""
+    """A ``Compute`` that runs the work inline."""
 
     async def run(self, function: Callable[[], T]) -> T:
         """Call ``function`` now."""
@@ -332,21 +340,20 @@ class InlineCompute:
 
 
 class Probe(Protocol):
-    """Where a member tells what it does: logs, metrics and traces hang on it; never changes behaviour."""
+    """The sink for a member's logs, metrics and traces. It never affects behavior."""
 
     def log(self, level: str, message: str, /, **fields: object) -> None:
-        """One structured log line; ``level`` is debug, info, warn, error or fatal."""
+        """Write a structured log line. ``level`` is debug, info, warn, error or fatal."""
 
     def count(self, metric: str, amount: float = 1.0, /, **labels: str) -> None: ...
 
     def gauge(self, metric: str, value: float, /, **labels: str) -> None: ...
 
     def observe(self, metric: str, value: float, /, **labels: str) -> None:
-        """One sample of a histogram, in the metric's unit."""
+        """Record a histogram sample in the metric's unit."""
 
     def point(self, name: str) -> None:
-        """One of ``net.failpoint_names.POINTS`` was reached; the simulator may crash the member right
-        here."""
+        """Mark a failpoint from ``net.failpoint_names.POINTS``. The simulator may crash the member here."""
 
     @property
     def step(self) -> Callable[[object, object, object], None] | None:
@@ -355,7 +362,7 @@ class Probe(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """One member's (or one client's) machine."""
+    """The host environment of one member or client."""
 
     name: str
     clock: Clock
@@ -365,8 +372,8 @@ class World:
     probe: Probe
     environment: Mapping[str, str]
     compute: Compute = field(default_factory=InlineCompute)
-    descriptors: int = 1 << 20  # files and connections that may be open at once
+    descriptors: int = 1 << 20  # open file limit
 
 
-#: The world that the running task lives in, for code that is not handed one. Unset on the real machine.
+#: The current task's world, for code that is not passed one. Unset in production.
 CURRENT_WORLD: ContextVar[World] = ContextVar("current_world")

@@ -1,4 +1,4 @@
-# Three members on one network, their clients on ports 2379, 22379 and 32379 of this machine:
+# A three-member cluster with client ports 2379, 22379 and 32379 on the host:
 #   podman compose -f packaging/compose.yaml up --build
 #   etcdctl --endpoints localhost:2379,localhost:22379,localhost:32379 put hello world
 x-member: &member

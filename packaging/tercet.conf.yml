@@ -1,5 +1,5 @@
-# Settings of one member, for --config-file or ETCD_CONFIG_FILE: the shape of etcd's etcd.conf.yml.
-# With such a file, flags and other variables are not looked at.
+# Member configuration for --config-file or ETCD_CONFIG_FILE, in the format of etcd's etcd.conf.yml.
+# When this file is used, flags and other variables are ignored.
 name: default
 data-dir: /var/lib/tercet/default.etcd
 snapshot-count: 100000

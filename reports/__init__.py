@@ -1,1 +1,1 @@
-"""Data to HTML, SVG and text: pure renderers."""
+"""Pure renderers that turn traces and run results into HTML, SVG and text."""

@@ -1,4 +1,4 @@
-"""Rules of Raft that can be taken away, to see what they are for: planted bugs under the rules' names."""
+"""Raft rules that lessons and the player can disable. Each rule maps to a planted bug."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tercet.sim.model.transcript import BadCommand
 
 __all__ = ["WITHOUT", "without"]
 
-#: Rule -> the module of ``jepsen_like.mutations`` that can take it away, and the bug's name there.
+#: Rule name -> (module in ``jepsen_like.mutations``, name of the planted bug that disables the rule).
 WITHOUT: Final[dict[str, tuple[str, str]]] = {
     "one vote in a term": ("raft_votes", "double-vote"),
     "votes on disk before they are given": ("raft_votes", "vote-before-fsync"),
@@ -26,13 +26,13 @@ WITHOUT: Final[dict[str, tuple[str, str]]] = {
 
 
 def without(rule: str) -> AbstractContextManager[None]:
-    """Inside this context the core lacks ``rule``.
+    """Return a context manager that disables ``rule`` in the Raft core, for the whole process.
 
     Raises:
-        BadCommand: there is no such rule; the message lists those there are.
+        BadCommand: The rule is unknown. The message lists the valid rules.
     """
     if rule not in WITHOUT:
-        raise BadCommand(f"no rule is called {rule!r}; there are: {'; '.join(WITHOUT)}")
+        raise BadCommand(f"unknown rule {rule!r}; valid rules: {'; '.join(WITHOUT)}")
     module, name = WITHOUT[rule]
     mutations = import_module(f"tercet.jepsen_like.mutations.{module}").MUTATIONS
     found: AbstractContextManager[None] = next(each for each in mutations if each.name == name).apply()

@@ -1,9 +1,8 @@
-"""Sentences that can be said in several languages.
+"""Translatable messages, keyed by their English template.
 
-A ``Phrase`` is a string, or a tuple of an English template and what stands in its places:
-``("follows {0}", "n2")``. Arguments may be phrases themselves. English needs no catalogue;
-``phrases.zh.yaml`` maps the templates to Chinese ones. A string without a translation is said as it is, so
-names and data need no care.
+A ``Phrase`` is a string, or a tuple of an English template and its arguments: ``("follows {0}", "n2")``.
+Arguments may themselves be phrases. English needs no catalog; ``phrases.zh.yaml`` maps the templates to
+Chinese. A string without a translation is rendered unchanged, so names and data need no escaping.
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ LANGUAGES: Final = ("en", "zh")
 
 @cache
 def catalogue(language: str) -> dict[str, str]:
-    """English template -> template in ``language``; empty for English.
+    """Return the mapping from English templates to ``language``. The mapping is empty for English.
 
     Raises:
-        ValueError: there is no such language.
+        ValueError: The language is not supported.
     """
     if language not in LANGUAGES:
-        raise ValueError(f"there is no language {language!r}; there are {', '.join(LANGUAGES)}")
+        raise ValueError(f"unsupported language {language!r}; supported: {', '.join(LANGUAGES)}")
     if language == "en":
         return {}
     import yaml
@@ -39,7 +38,7 @@ def catalogue(language: str) -> dict[str, str]:
 
 
 def say(phrase: Phrase | int, language: str = "en") -> str:
-    """A phrase in words. The player's script does the same (``say`` in ``player/words.js``)."""
+    """Render a phrase in ``language``. ``player/static/i18n.js`` implements the same algorithm."""
     known = catalogue(language)
     if not isinstance(phrase, tuple):
         return known.get(str(phrase), str(phrase))
@@ -49,14 +48,14 @@ def say(phrase: Phrase | int, language: str = "en") -> str:
 
 
 def listed(phrases: list[Phrase]) -> Phrase:
-    """Several with commas between them."""
+    """Return a phrase that joins ``phrases`` with commas."""
     if len(phrases) == 1:
         return phrases[0]
     return (", ".join(f"{{{place}}}" for place in range(len(phrases))), *phrases)
 
 
 def numbered(text: str) -> Phrase:
-    """A sentence that somebody else wrote, with its numbers in places of their own.
+    """Convert preformatted text to a phrase by replacing each number with a placeholder.
 
     ``"candidate 3 in term 2"`` becomes ``("candidate {0} in term {1}", "3", "2")``.
     """

@@ -1,1 +1,1 @@
-"""A world from a seed: clock, network and disks that obey a schedule."""
+"""Deterministic simulation: a virtual clock, network and disks, driven by a seed and a fault schedule."""

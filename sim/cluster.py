@@ -1,8 +1,8 @@
-"""A cluster of unmodified members in a simulated world, and clients beside it.
+"""A cluster of unmodified members, and its clients, in a simulated world.
 
-Every member runs ``net.member.run_member`` on a host of its own, n1, n2, ...; every client is a host, too,
-so that its connections cross the same network. The core's states are watched through the probe's step
-hook; that is how faults find the leader, and where a trace or an invariant can listen.
+Each member runs ``net.member.run_member`` on a separate host (n1, n2, ...). Each client has a host too, so
+its connections cross the same network. The probe's step hook exposes the Raft state; fault injectors use it
+to find the leader, and trace recorders and checkers subscribe to it.
 """
 
 from __future__ import annotations
@@ -27,32 +27,33 @@ from .world.world import Program, SimWorld, StepRecorder
 
 __all__ = ["SIGNED_TOKENS", "Cluster", "StepListener", "member_names"]
 
-#: Called for every step of every member: host, event, effects, state after it.
+#: Called after every step of every member with (host, event, effects, new state).
 StepListener = Callable[[str, object, object, RaftState], None]
 
-#: How often it is on: then nobody is added or removed in a cluster's first five seconds, or near trouble.
+#: Probability of strict_reconfig_check, which rejects membership changes in a cluster's first 5 s or while it
+#: is unhealthy.
 _STRICT = 0.2
-_LEASES = 0.5  # how often leaders answer reads by lease, which bears all that clocks do here
-_JOIN_SECONDS = 0.5  # between two attempts to join
+_LEASES = 0.5  # probability of lease-based reads, which tolerate all simulated clock faults
+_JOIN_SECONDS = 0.5  # delay between join attempts
 _KEY_FILE = "/keys/tokens"
-#: A ``MemberConfig.auth_token``: every machine has the key with which members sign tokens.
+#: A value for ``MemberConfig.auth_token`` that enables JWTs. The signing key is installed on every member.
 SIGNED_TOKENS = f"jwt,sign-method=HS256,priv-key={_KEY_FILE},ttl=2s"
 
 
 def member_names(size: int) -> tuple[str, ...]:
-    """The hosts of a cluster of ``size`` members."""
+    """Return the host names of a cluster of ``size`` members."""
     return tuple(f"n{number}" for number in range(1, size + 1))
 
 
 class Cluster:
-    """``size`` members, 1 to 9, in ``sim``.
+    """A cluster of ``size`` members (1 to 9) in ``sim``.
 
     Args:
-        sim: a world that does not run yet, or runs already.
-        listeners: are told every step; they must not change anything.
-        recorder: gives a member that starts the function its trace goes to, or None.
-        options: fields of ``MemberConfig`` that every member has, e.g. ``snapshot_count``.
-        upgrade: fields that members have besides who start once ``upgrading`` is set.
+        sim: The world, which may already be running.
+        listeners: Called after every step. They must not modify anything.
+        recorder: Returns the trace callback for a starting member, or None.
+        options: ``MemberConfig`` fields for all members, e.g. ``snapshot_count``.
+        upgrade: Additional fields for members that start after ``upgrading`` is set.
     """
 
     def __init__(
@@ -70,9 +71,9 @@ class Cluster:
         self.sim = sim
         self.names = self._first = member_names(size)
         self.states: dict[str, RaftState] = {}
-        self.nodes: dict[str, Node] = {}  # by host, of the incarnation that started last
+        self.nodes: dict[str, Node] = {}  # latest incarnation, by host
         self.steps = 0
-        self.offices: list[int] = []  # when a leader was elected, virtual ns
+        self.offices: list[int] = []  # times of leader elections, in virtual ns
         self._listeners = listeners
         self._recorder = recorder
         self._rng = stream(sim.seed, "cluster")
@@ -84,10 +85,10 @@ class Cluster:
         }
         self.upgrading = False
         self._upgrade = upgrade or {}
-        #: Fields of ``MemberConfig`` that one member has from its next start on, as after an upgrade.
+        #: Per-member ``MemberConfig`` overrides that apply from the next start, as after an upgrade.
         self.options_of: dict[str, Mapping[str, Any]] = {}
-        self._moved: set[str] = set()  # who listens at the second of ``PEER_PORTS``
-        self._roster = dict.fromkeys(self.names, self.names)  # whom each member is told of at its start
+        self._moved: set[str] = set()  # members that listen on the second of ``PEER_PORTS``
+        self._roster = dict.fromkeys(self.names, self.names)  # each member's initial cluster
         for name in self.names:
             sim.host(name)
         sim.step_recorder = self._recorder_for
@@ -99,24 +100,24 @@ class Cluster:
 
     @staticmethod
     def client_url(name: str) -> str:
-        """Where clients reach the member on a host."""
+        """Return the client URL of the member on a host."""
         return f"http://{name}:2379"
 
     def peer_url(self, name: str, *, moved: bool = False) -> str:
-        """Where other members reach it; ``moved``: where they will after its next move."""
+        """Return a member's peer URL or, with ``moved``, the URL after its next move."""
         return f"http://{name}:{PEER_PORTS[(name in self._moved) ^ moved]}"
 
     def move(self, name: str) -> None:
-        """From its next start on a member listens at its other peer URL, as the cluster was told."""
+        """Switch a member to its other peer URL from its next start, to match a membership update."""
         self._moved ^= {name}
 
     @staticmethod
     def host_at(url: str) -> str:
-        """The host that a URL of a member names."""
+        """Return the host name in a member's URL."""
         return url.split("/")[2].split(":")[0]
 
     def config(self, name: str) -> MemberConfig:
-        """The configuration of one member."""
+        """Return a member's configuration."""
         return MemberConfig(
             name=name,
             data_dir="/data",
@@ -134,7 +135,7 @@ class Cluster:
         )
 
     def _places(self, name: str) -> dict[str, Any]:
-        """The fields of a configuration that say where members are."""
+        """Return the configuration fields that contain peer URLs."""
         own = self.peer_url(name)
         return {
             "listen_peer_urls": (own.replace(name, "0.0.0.0"),),
@@ -148,15 +149,15 @@ class Cluster:
             self.start_one(name)
 
     def start_one(self, name: str) -> None:
-        """Start a member that does not run."""
+        """Start a stopped member."""
         self.sim.start(name, self._program(name))
 
     def join(self, name: str, beside: Sequence[str]) -> None:
-        """Start one more member on a host of its own, after it was added to the cluster by a client.
+        """Start a member on a new host after a client has added it to the cluster.
 
         Args:
-            name: of the new host.
-            beside: who is a member now, ``name`` left out.
+            name: The new host.
+            beside: The current members, excluding ``name``.
         """
         self._roster[name] = (*beside, name)
         self.names = (*self.names, name)
@@ -164,12 +165,12 @@ class Cluster:
         self.sim.start(name, self._program(name))
 
     def leave(self, name: str) -> None:
-        """A member was removed: nobody expects anything of it any more. It should end by itself."""
+        """Stop tracking a removed member. It is expected to exit by itself."""
         self.names = tuple(other for other in self.names if other != name)
         self._first = tuple(other for other in self._first if other != name)
 
     def leader(self) -> str | None:
-        """The running member that believes to lead in the highest term; None when none does."""
+        """Return the running member that is leader in the highest term, or None."""
         best: str | None = None
         for name, state in self.states.items():
             if state.role == Role.LEADER and self.sim.running(name):
@@ -178,19 +179,19 @@ class Cluster:
         return best
 
     def left_behind(self, name: str) -> bool:
-        """The leader has let go what a member lacks of the log: only a snapshot can help it."""
+        """Return whether a member needs a snapshot because the leader has compacted the entries it lacks."""
         leader, state = self.leader(), self.states.get(name)
         if leader is None or state is None:
             return False
         return self.states[leader].log.base_index > state.log.last_index
 
     def client(self, host: str, endpoints: tuple[str, ...] = (), request_timeout: float = 5.0) -> RpcClient:
-        """A client on a host of its own, for ``async with``; to be opened in a program of that host."""
+        """Return a client for ``async with``. Open it in a program that runs on ``host``."""
         world = self.sim.world_for(host)
         return open_client(world, endpoints or self.endpoints, request_timeout=request_timeout)
 
     def _program(self, name: str) -> Program:
-        """One member; a joining one tries again until somebody tells it of the cluster."""
+        """Return a member's program. A joining member retries until it can fetch the membership."""
         config = self.config(name)
 
         async def program(world: World) -> None:
@@ -199,7 +200,7 @@ class Cluster:
                 world.disk.write_atomic(_KEY_FILE, b"known to all members, and to nobody else")
             while True:
                 try:
-                    placed = replace(config, **self._places(name))  # somebody may have moved since
+                    placed = replace(config, **self._places(name))  # peer URLs may have changed
                     return await run_member(world, placed, task_status=_Started(self.nodes, name))
                 except BootstrapError:
                     if config.initial_cluster_state == "new":
@@ -232,7 +233,7 @@ class Cluster:
 
 
 class _Started:
-    """Takes what a member says when it has started; ``trio.TaskStatus``."""
+    """A ``trio.TaskStatus`` that records the node of a started member."""
 
     def __init__(self, nodes: dict[str, Node], name: str) -> None:
         self._nodes = nodes

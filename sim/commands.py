@@ -1,7 +1,7 @@
-"""The command ``tercet sim run``; ``tercet sim explore`` is added to the same group from above.
+"""The ``tercet sim run`` command. A higher layer adds ``tercet sim explore`` to the same group.
 
-What clients do, how their history is checked and which bugs can be planted belongs to the layer above; it
-comes in as a ``Harness``.
+Workloads, history checkers and mutations also belong to the higher layer, which passes them in as a
+``Harness``.
 """
 
 from __future__ import annotations
@@ -27,20 +27,22 @@ _EXIT = {"valid": 0, "invalid": 1, "unknown": 2}
 
 
 class Harness(Protocol):
-    """What ``sim run`` needs from above."""
+    """The workloads, checkers and mutations that ``sim run`` depends on."""
 
     @property
     def workloads(self) -> tuple[str, ...]:
         """Names for ``--workload``; the first is the default."""
 
     def experiment(self, workload: str, seed: int) -> Experiment:
-        """A new experiment for one run."""
+        """Return a new experiment for one run."""
 
     def judge(self, experiment: Experiment) -> tuple[str, str]:
-        """The history's verdict (valid, invalid or unknown) and the reason in words, after the run."""
+        """Check the history of a finished run. Return the verdict (valid, invalid or unknown) and a
+        reason.
+        """
 
     def mutation(self, name: str) -> AbstractContextManager[None]:
-        """Plants a bug for the body. Raises ``ValueError`` for an unknown name."""
+        """Return a context manager that plants a bug. Raise ``ValueError`` for an unknown name."""
 
 
 class RunRow(msgspec.Struct, kw_only=True):
@@ -60,31 +62,31 @@ class RunRow(msgspec.Struct, kw_only=True):
 
 
 def make_sim_group(harness: Harness) -> click.Group:
-    """The group ``sim`` with ``run``; further commands may be added to it."""
+    """Return the ``sim`` command group with ``run``. Callers may add more commands."""
 
-    @click.group("sim", help="A whole cluster in a simulated world: one integer reproduces a run.")
+    @click.group("sim", help="Run a cluster in a deterministic simulation. The seed reproduces a run.")
     def sim() -> None: ...
 
     @sim.command("run")
     @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True)
     @click.option("--clients", type=click.IntRange(1, 64), default=5, show_default=True)
     @click.option("--seconds", type=click.FloatRange(min=0.1), default=15.0, show_default=True,
-                  help="Virtual length of the fault phase.")  # fmt: skip
-    @click.option("--seed", type=int, help="Default: drawn, and printed.")
-    @click.option("--seeds", help="A range N..M, both ends included.")
+                  help="Length of the fault phase in virtual time.")  # fmt: skip
+    @click.option("--seed", type=int, help="Default: a random seed, which is printed.")
+    @click.option("--seeds", help="An inclusive range of seeds, N..M.")
     @click.option("--faults", default="all", show_default=True, callback=tell_faults,
-                  help="all, none, or kinds and families with commas; '?' lists them.")  # fmt: skip
+                  help="all, none, or comma-separated fault kinds and families; '?' lists them.")  # fmt: skip
     @click.option("--schedule", "schedule_file", type=click.Path(path_type=Path, exists=True),
-                  help="JSON of the faults instead of drawing them.")  # fmt: skip
+                  help="Read the fault schedule from a JSON file instead of generating it.")  # fmt: skip
     @click.option("--write-schedule", "written", type=OutputFile(), metavar="FILE",
-                  help="Write the faults of the one seed as JSON, for --schedule.")  # fmt: skip
+                  help="Write the fault schedule as JSON, for --schedule (single seed only).")  # fmt: skip
     @click.option("--workload", type=click.Choice(harness.workloads), default=harness.workloads[0],
-                  show_default=True, help="What the clients do.")  # fmt: skip
+                  show_default=True, help="The client workload.")  # fmt: skip
     @click.option(
         "--mutation", help="Plant a bug, e.g. commit-old-term; tercet campaign zoo --help lists them."
     )
-    @click.option("--trace", type=OutputFile(), help="Record a trace of the one seed.")
-    @click.option("--json", "as_json", is_flag=True, help="One object a line.")
+    @click.option("--trace", type=OutputFile(), help="Write a trace to this file (single seed only).")
+    @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
     def run(
         nodes: int,
         clients: int,
@@ -99,15 +101,15 @@ def make_sim_group(harness: Harness) -> click.Group:
         trace: Path | None,
         as_json: bool,
     ) -> None:
-        """Simulate a cluster for each seed, and check its history; the same seed is always the same run.
+        """Simulate a cluster for each seed and check its history. The same seed always gives the same run.
 
-        Exit code 0: all valid; 1: one invalid; 2: one unknown.
+        Exit code: 0 if all runs are valid, 1 if any is invalid, otherwise 2 if any is unknown.
         """
         chosen = _seeds(seed, seeds)
         if trace is not None and len(chosen) != 1:
-            raise click.UsageError("--trace records one seed")
+            raise click.UsageError("--trace requires a single seed")
         if written is not None and len(chosen) != 1:
-            raise click.UsageError("--write-schedule writes that of one seed")
+            raise click.UsageError("--write-schedule requires a single seed")
         schedule = _read_schedule(schedule_file)
         try:
             kinds = kinds_named(faults)
@@ -131,7 +133,7 @@ def make_sim_group(harness: Harness) -> click.Group:
 def _simulate(
     harness: Harness, workload: str, seeds: Sequence[int], trace: Path | None, as_json: bool, **options: Any
 ) -> int:
-    """Run and print each seed; the exit code of the worst. ``options`` are those of ``run_simulation``."""
+    """Run and print each seed, and return the worst exit code. ``options`` go to ``run_simulation``."""
     worst = 0
     for number, seed in enumerate(seeds):
         _progress(number, len(seeds), seed)
@@ -149,7 +151,7 @@ def _simulate(
 
 
 def tell_faults(context: click.Context, _: click.Parameter, value: str) -> str:
-    """The callback of an option that names faults: "?" lists them, by families, and ends the program."""
+    """Click callback for a faults option: if the value is "?", list the faults by family and exit."""
     if value != "?":
         return value
     for family in dict.fromkeys(kind.family for kind in KINDS.values() if not kind.testbed):
@@ -157,17 +159,20 @@ def tell_faults(context: click.Context, _: click.Parameter, value: str) -> str:
         for name, kind in KINDS.items():
             if kind.family == family and not kind.testbed:
                 click.echo(f"  {name:<20} {kind.summary}")
-    click.echo("\nSeveral go with commas; a family stands for all of its own, all for what loses no data.")
+    click.echo(
+        "\nSeparate names with commas. A family selects all its kinds; all selects every "
+        "non-destructive kind."
+    )
     context.exit()
 
 
 def parse_seeds(text: str) -> range:
-    """``N..M`` with both ends, or one number. Raises ``ValueError``."""
+    """Parse an inclusive range ``N..M`` or a single number. Raise ``ValueError`` if it is invalid."""
     first, dots, last = text.partition("..")
     try:
         found = range(int(first), int(last if dots else first) + 1)
     except ValueError:
-        raise ValueError(f"need N..M, or one number, got {text!r}") from None
+        raise ValueError(f"expected N..M or a single number, got {text!r}") from None
     if not found:
         raise ValueError(f"need N <= M, got {text}")
     return found
@@ -175,7 +180,7 @@ def parse_seeds(text: str) -> range:
 
 def _seeds(seed: int | None, seeds: str | None) -> range:
     if seed is not None and seeds is not None:
-        raise click.UsageError("give --seed or --seeds")
+        raise click.UsageError("--seed and --seeds are mutually exclusive")
     if seeds is not None:
         try:
             return parse_seeds(seeds)
@@ -213,7 +218,7 @@ def _row(result: Result, verdict: str, reason: str) -> RunRow:
 
 
 def _progress(number: int | None, total: int, seed: int) -> None:
-    """One line on a terminal, overwritten by the next; ``number`` None wipes it."""
+    """Update the progress line on a terminal, or clear it if ``number`` is None."""
     if total > 1 and sys.stderr.isatty():
         text = "" if number is None else f"seed {seed}, {number} of {total} done"
         click.echo(f"\r{text:<60}\r", nl=False, err=True)

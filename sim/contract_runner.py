@@ -1,4 +1,4 @@
-"""Run one async function inside a simulated world: how the contract tests use the simulated ports."""
+"""Run an async function in a simulated world. The contract tests use this to reach the simulated ports."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def run_in_world(
 ) -> T:
     """Run ``await async_fn(world)`` as the program of one simulated host and return its result.
 
-    Not to be called inside ``trio.run``. Raises what the function raises, and see ``Engine.run``.
+    Do not call this inside ``trio.run``. Exceptions from the function propagate; see also ``Engine.run``.
     """
     sim = SimWorld(seed, (name,), full_log=full_log)
 

@@ -1,4 +1,4 @@
-"""Files that a long run writes at its end: whether they can be written is asked before it begins."""
+"""Check before a long run starts that its output files will be writable."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ __all__ = ["OutputFile"]
 
 
 class OutputFile(click.Path):
-    """The type of an option that names a file to be written."""
+    """Click parameter type for an output file."""
 
     def __init__(self) -> None:
         super().__init__(path_type=Path, dir_okay=False, writable=True)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        """The path; fails where no file can be made."""
+        """Return the path, or fail if the file cannot be created."""
         path = Path(os.fsdecode(super().convert(value, param, ctx)))
         if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
-            missing = "there is no folder" if not path.parent.exists() else "nothing can be written to"
+            missing = "no such directory:" if not path.parent.exists() else "directory is not writable:"
             self.fail(f"{missing} {path.parent}", param, ctx)
         return path

@@ -1,9 +1,10 @@
-"""One simulated run: a cluster, clients, a schedule of faults, then healing, then judgement.
+"""One simulated run: start a cluster and clients, inject faults, heal, and check the result.
 
-Two phases. While faults happen only safety counts. Then all faults stop, and the cluster must serve on
-every member and agree on its data within a bound of virtual time: liveness. What the clients do and how
-their history is checked comes from above as an ``Experiment``; the judgement here covers what needs no
-history: members that ended with an exception, no service after healing, data that differ.
+As in TigerBeetle's VOPR, a run has two phases. In the safety phase, faults are injected and only safety is
+checked. In the liveness phase, all faults are healed, and within a bound of virtual time every member must
+serve requests and converge on the same data. A higher layer supplies the workload and its history checker as
+an ``Experiment``. This module makes the checks that need no history: unexpected exceptions, unavailability
+after healing, and diverged data.
 """
 
 from __future__ import annotations
@@ -37,22 +38,22 @@ from .world.world import Program, SimWorld
 
 __all__ = ["ClientContext", "Experiment", "Result", "run_simulation"]
 
-_BOOT_SECONDS = 10.0  # for the first leader
-_HEAL_SECONDS = 30.0  # until every member serves again
-_CALM_SECONDS = 8.0  # of these, until clients stand still: most clusters serve long before
-_FINISH_SECONDS = 12.0  # for clients to end their last operations
+_BOOT_SECONDS = 10.0  # timeout for the first election
+_HEAL_SECONDS = 30.0  # timeout for every member to serve again
+_CALM_SECONDS = 8.0  # clients are paused after this much of that timeout; most clusters recover sooner
+_FINISH_SECONDS = 12.0  # timeout for clients to finish their last operations
 _POLL_SECONDS = 0.25
 _NOBODYS_KEY = b"\0judge"
 
 
 class ClientContext:
-    """What one client of an experiment gets.
+    """The environment of one workload client.
 
-    ``stop`` is set when the client should finish: after healing. ``number`` counts clients from 0; who was
-    killed and begins anew is another client, with a number that is higher by ``count``.
+    ``stop`` is set after healing, when the client should finish. ``number`` counts clients from 0. A client
+    that is killed and restarted counts as a new client, and its number increases by ``count``.
     """
 
-    #: So many times as long as it should take may anything take that a client waits for.
+    #: Factor by which a client scales its timeouts and liveness bounds.
     patience = 1.0
 
     def __init__(self, sim: SimWorld, cluster: Cluster, number: int, count: int) -> None:
@@ -65,32 +66,32 @@ class ClientContext:
 
     @property
     def world(self) -> World:
-        """The client's machine."""
+        """The world of the client's host."""
         return self._sim.world_for(self.host)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The client URLs of all members now."""
+        """The client URLs of the current members."""
         return self._cluster.endpoints
 
     def next_life(self) -> ClientContext:
-        """What the client gets when it begins anew."""
+        """Return the context for the client's next incarnation."""
         found = ClientContext(self._sim, self._cluster, self.number + self.count, self.count)
         found.stop = self.stop
         return found
 
     def stands_still(self, number: int) -> bool:
-        """Whether the machine of a client is paused now, so that it does not notice what becomes of it."""
+        """Return whether the host of client ``number`` is paused and so cannot observe anything."""
         return self._sim.host(client_names(self.count)[number % self.count]).paused
 
     def tries_again(self) -> bool:
-        """Asked when a call's outcome is unknown: whether the client does the same once more."""
-        if self._sim.clients_insist:
+        """Return whether the client should retry a call whose outcome is indeterminate."""
+        if self._sim.clients_retry:
             self._sim.host(self.host).count("tried again")
-        return self._sim.clients_insist
+        return self._sim.clients_retry
 
     def now(self) -> int:
-        """True virtual time in ns, for recording; the members' clocks may differ."""
+        """Return true virtual time in ns, for the history. The members' clocks may differ from it."""
         return self._sim.engine.now
 
     def client(
@@ -99,8 +100,12 @@ class ClientContext:
         request_timeout: float = 5.0,
         login: tuple[str, str] | None = None,
     ) -> RpcClient:
-        """A client library for ``async with``: of one member by number, or of all, beginning with another
-        member for each client. ``login`` is for clusters that may turn authentication on."""
+        """Return a client for ``async with``.
+
+        Args:
+            endpoint: Index of the only member to use. None uses all, in a different rotation for each client.
+            login: Credentials, for clusters that may enable authentication.
+        """
         urls = self._cluster.endpoints
         first = (self.number if endpoint is None else endpoint) % len(urls)
         chosen = (urls[first:] + urls[:first]) if endpoint is None else (urls[first],)
@@ -108,18 +113,18 @@ class ClientContext:
 
 
 class Experiment(Protocol):
-    """What a run is about."""
+    """The workload of a run."""
 
     async def client(self, setting: ClientContext) -> None:
-        """Be one client until ``setting.stop``; it returns then, within seconds."""
+        """Run one client. Return within seconds after ``setting.stop`` is set."""
 
     @property
     def operations(self) -> int:
-        """How many operations were asked so far."""
+        """The number of operations invoked so far."""
 
 
 class Result(msgspec.Struct, kw_only=True):
-    """What a run was and what it came to. ``problems`` is empty when nothing is wrong."""
+    """The parameters and outcome of a run. ``problems`` is empty if all checks passed."""
 
     seed: int
     nodes: int
@@ -129,13 +134,13 @@ class Result(msgspec.Struct, kw_only=True):
     operations: int
     events: int
     faults_fired: dict[str, int]
-    points: dict[str, int]  # how often the members came by each of ``situations.LANDMARKS``
+    points: dict[str, int]  # hit counts of the coverage marks (see ``sim.checkers.coverage_marks``)
     problems: list[str]
     schedule: Schedule
     bands: list[FaultInterval]
-    compactions: list[tuple[int, int]]  # that the operator asked for: virtual ns, revision
-    offices: list[int]  # when leaders were elected, virtual ns
-    logs: dict[str, list[LogLine]] = {}  # of each member, the newest lines
+    compactions: list[tuple[int, int]]  # requested by the operator: (virtual ns, revision)
+    offices: list[int]  # times of leader elections, in virtual ns
+    logs: dict[str, list[LogLine]] = {}  # the most recent log lines of each member
 
 
 def run_simulation(
@@ -155,19 +160,19 @@ def run_simulation(
     sizes: Knobs | None = None,
     drill: bool = False,
 ) -> Result:
-    """Run one simulation; a function of its arguments. Raft's figure 3 is watched at every step.
+    """Run one deterministic simulation, checking the properties of the Raft paper's figure 3 at every step.
 
     Args:
-        seed: of everything that is drawn.
-        seconds: length of the fault phase in virtual time; starting and healing come on top.
-        schedule: the faults; None draws them from the seed.
-        kinds: what may be drawn; None: everything that destroys nothing.
-        listeners: are told every step of every member.
-        trace: gets the bytes of a trace (``core.trace``) as they come.
-        options: fields of ``MemberConfig`` that every member has.
-        upgrade: fields that members have otherwise after a rolling restart.
-        sizes: what is small (``sim.faults.knobs``); None draws them from the seed.
-        drill: end a run that has no problems with ``divergence.alarm_drill``, if it has at least three
+        seed: Determines all random choices.
+        seconds: Length of the fault phase in virtual time, excluding startup and healing.
+        schedule: The faults. None generates them from the seed.
+        kinds: The fault kinds to generate. None allows all non-destructive kinds.
+        listeners: Called after every step of every member.
+        trace: Receives the encoded trace (``core.trace``) incrementally.
+        options: ``MemberConfig`` fields for all members.
+        upgrade: Fields that change in a rolling restart.
+        sizes: Knob overrides (``sim.faults.knobs``). None generates them from the seed.
+        drill: End a run that has no problems with ``divergence.alarm_drill``, if it has at least three
             voters. ``options`` must set ``corrupt_check_time``.
     """
     sizes = draw_knobs(seed) if sizes is None else sizes
@@ -256,7 +261,8 @@ class _Run:
         self.chaos = Nemesis(sim, cluster.names, cluster.leader, self.operator, cluster.left_behind)
         self._settings = [ClientContext(sim, cluster, number, clients) for number in range(clients)]
         self._may_lose = any(KINDS[fault.kind].destructive for fault in plan)
-        self._disks_done = 0.0  # when syncs end that were begun before healing; so long a slow disk lasts
+        # when the last fsync started before healing completes; a slow disk lasts until then
+        self._disks_done = 0.0
 
     async def main(self) -> None:
         sim = self.sim
@@ -272,7 +278,7 @@ class _Run:
         if not self.problems and await self._settle() and await self._converge():
             await self._finish_clients()
             await self._compare()
-        else:  # what is known suffices; what clients would still ask tells no more
+        else:  # the run has already failed; further operations would add no information
             for setting in self._settings:
                 self.sim.kill(setting.host)
         self._judge_failures()
@@ -297,14 +303,14 @@ class _Run:
             await self.sim.sleep(_POLL_SECONDS / 5)
 
     def _judge_failures(self) -> None:
-        """A program that ended with an exception is a bug, unless a fault of its disk had to stop it."""
+        """Report every program that exited with an exception, unless a disk fault explains it."""
         for when, name, error in self.sim.failures:
             if not (
                 (self._may_lose and name in self.cluster.names)
                 or self.chaos.expects(when, name, error)
                 or self.operator.ward.expects(when, name, error)
             ):
-                self.problems.append(f"{name} ended at {when / 1e9:.3f} s: {_describe(error)}")
+                self.problems.append(f"{name} crashed at {when / 1e9:.3f} s: {_describe(error)}")
         self.sim.failures.clear()
 
     async def _finish_clients(self) -> None:
@@ -315,16 +321,16 @@ class _Run:
             await self.sim.sleep(_POLL_SECONDS)
         for setting in self._settings:
             if self.sim.kill(setting.host):
-                self.problems.append(f"client {setting.host} did not end within {_FINISH_SECONDS:g} s")
+                self.problems.append(f"client {setting.host} did not finish within {_FINISH_SECONDS:g} s")
 
-    # -- liveness and agreement -------------------------------------------------------------------
+    # -- liveness and convergence -----------------------------------------------------------------
 
     async def _converge(self) -> bool:
-        """After healing every member must answer a linearizable read, and a write."""
+        """Check that every member serves a linearizable read and a write after healing."""
         return await self._until(
             lambda answers: all(answer is not None for answer in answers),
             lambda answers: (
-                "does not serve: "
+                "members unavailable: "
                 + ", ".join(
                     name for name, answer in zip(self.cluster.names, answers, strict=True) if answer is None
                 )
@@ -332,8 +338,10 @@ class _Run:
         )
 
     async def _wait(self, good: Callable[[], bool]) -> bool:
-        """Wait until it is so, or the time to heal is over. Clients stand still for most of a long wait: what
-        they ask in vain costs more than a whole run."""
+        """Wait until ``good()`` holds or the healing timeout expires, and return whether it holds.
+
+        Clients are paused during a long wait, because their failing requests cost more CPU than a whole run.
+        """
         begun = self.sim.now
         deadline = max(begun, self._disks_done) + _HEAL_SECONDS
         paused: list[str] = []
@@ -348,15 +356,17 @@ class _Run:
         return found
 
     async def _settle(self) -> bool:
-        """The operator puts right what it has changed."""
+        """Wait for the operator to finish or revert its changes."""
         settled = await self._wait(lambda: not self.operator.busy)
         if busy := self.operator.busy:
-            self.problems.append(f"{_HEAL_SECONDS:g} s after healing: {', '.join(busy)} gets no answer")
+            self.problems.append(
+                f"{_HEAL_SECONDS:g} s after healing: operator task did not finish: {', '.join(busy)}"
+            )
             self.operator.stop()
         return settled
 
     async def _compare(self) -> None:
-        """All members must hold the same state, and have it on their disks."""
+        """Check that all members converge on the same state, in memory and on disk."""
         agreement = ConvergenceChecker(self.cluster)
         deadline = self.sim.now + _HEAL_SECONDS
         while (found := agreement.problem()) and self.sim.now < deadline:
@@ -378,9 +388,9 @@ class _Run:
 
 
 class _Judge:
-    """Asks every member for a read and a write, again and again; ``answers`` holds their last answers.
+    """Polls every member with a read and a write. ``answers`` holds the latest results.
 
-    What is written changes nothing: a key is deleted that nobody ever puts.
+    The write has no effect: it deletes a key that is never created.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -406,7 +416,7 @@ class _Judge:
 
 
 def _describe(error: BaseException) -> str:
-    """The innermost errors with their types, on one line."""
+    """Format the leaf exceptions and their types on one line."""
     if isinstance(error, BaseExceptionGroup):
         return "; ".join(_describe(inner) for inner in error.exceptions)
     frame = error.__traceback__

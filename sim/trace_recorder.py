@@ -1,4 +1,4 @@
-"""The trace of all members of a simulated cluster, as it happens."""
+"""Stream a trace of all members of a simulated cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["Recording"]
 
 
 class Recording:
-    """Writes one trace of all members, with the faults as notes, in virtual time."""
+    """Writes one trace for all members in virtual time, with faults recorded as notes."""
 
     def __init__(self, sim: SimWorld, names: tuple[str, ...], sink: Callable[[bytes], None]) -> None:
         self._engine = sim.engine
@@ -26,7 +26,7 @@ class Recording:
         self._sink = sink
 
     def begin(self, cluster: Cluster) -> None:
-        """Write the header; to be called before the members start."""
+        """Write the header. Call this before the members start."""
         configs = {name: cluster.config(name) for name in self._names}
         members = [
             (member_id(c.initial_advertise_peer_urls, c.initial_cluster_token), name)
@@ -47,5 +47,5 @@ class Recording:
         return step
 
     def note(self, kind: str, text: str) -> None:
-        """Write what happened beside the members' steps."""
+        """Record an event that is not a member's step."""
         self._sink(self._encoder.note(self._engine.now, kind, text))

@@ -1,10 +1,10 @@
-"""What all tests share: programs that a test needs, and what happens when one is missing.
+"""Shared test configuration: required external programs and Hypothesis settings.
 
-``@pytest.mark.needs("etcdctl")`` skips a test without the program on a machine of one's own; in continuous
-integration (``CI=true``) the same test fails instead, so that nothing is skipped unseen.
+``@pytest.mark.needs("etcdctl")`` skips a test if the program is not installed. In continuous integration
+(``CI=true``) the test fails instead, so that no test is skipped silently.
 
-No example of a property test has a deadline: how fast the machine is decides nothing here. In continuous
-integration its examples are the same every time; elsewhere it goes on searching.
+Property tests have no deadline, so results do not depend on the speed of the host. They are derandomized in
+continuous integration and use new random examples elsewhere.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import signal
 import hypothesis
 import pytest
 
-#: Documents whose commands are run as they stand, on the ports that they name: one after the other.
-ON_USUAL_PORTS = ("test_readme.py", "test_recipes.py")
+#: These tests run documented commands verbatim on fixed ports, so they must not run concurrently.
+ON_USUAL_PORTS = ("test_readme.py", "test_runbooks.py")
 
 hypothesis.settings.register_profile(
     "tercet",
@@ -30,15 +30,15 @@ hypothesis.settings.load_profile("tercet")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # Whoever ends the tests means their servers, too: fixtures and context managers end them.
+    # Treat SIGTERM like Ctrl-C, so that fixtures and context managers stop their servers.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # A shell that starts the tests in the background has them ignore Ctrl-C, with all that they start.
+    # Background jobs of a shell ignore SIGINT, and child processes would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     config.addinivalue_line("markers", "needs(*programs): skip the test when one of the programs is missing")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Of two processes (pytest-xdist) each takes whole files: their tests share what fixtures start."""
+    """Group tests by file for pytest-xdist, because the tests of a file share fixtures."""
     for item in items:
         group = "usual ports" if item.path.name in ON_USUAL_PORTS else str(item.path)
         item.add_marker(pytest.mark.xdist_group(group))
@@ -48,7 +48,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for mark in item.iter_markers("needs"):
         missing = [program for program in mark.args if shutil.which(program) is None]
         if missing:
-            missing_program(f"{', '.join(missing)} not installed; `make test` says how to get it")
+            missing_program(
+                f"{', '.join(missing)} not installed; run `make test` for installation instructions"
+            )
 
 
 def missing_program(reason: str) -> None:

@@ -1,4 +1,4 @@
-"""Python in docstrings and guides is run: in a simulated world, with a cluster and a client ``db``."""
+"""Run Python snippets from docstrings and guides in a simulated cluster with a client ``db``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["run_snippet"]
 
 
 def run_snippet(name: str, text: str) -> None:
-    """Run code that awaits as a program with a client ``db``; tests that other code defines are run, too."""
+    """Run a snippet with a client ``db`` if it uses ``await``; otherwise run it and the tests it defines."""
     code = compile(text, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     names: dict[str, Any] = {"tercet": tercet, "trio": trio}
     if not code.co_flags & inspect.CO_COROUTINE:

@@ -1,9 +1,10 @@
-"""The documentation names what is there: files, definitions, commands, numbers, faults.
+"""Check the documentation against the code: files, definitions, commands, constants and faults.
 
-Only words in backticks are looked at. A path that begins with one of our folders must exist, a dotted name
-must lead to a definition, ``Class.field`` to a field of a class of that name. Tables with a column "Value"
-give the numbers that the code has; in ``docs/reference/names.md`` only the column "Ours" speaks of our code.
-The figures of ``docs/raft.md`` are excerpts of transcripts, and its table of rules is the core's.
+Only text in backticks is checked. A path that starts with a project directory must exist, a dotted name must
+resolve to a definition, and ``Class.field`` must name a member of a class with that name. Tables with a
+"Value" column must match the constants in the code. In ``docs/reference/names.md``, only the "Ours" column
+refers to this project. The figures in ``docs/raft.md`` must be excerpts of transcripts, and its rule table
+must match the Raft core.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ FAULTS = ROOT / "docs" / "faults.md"
 RAFT = ROOT / "docs" / "raft.md"
 FINDINGS = ROOT / "findings"
 TRANSCRIPTS = ROOT / "tests" / "core" / "transcripts"
-#: The fault catalogue: so many rows of each letter.
+#: Number of rows in the fault catalog for each ID prefix.
 CATALOGUE: Final[Mapping[str, int]] = {"N": 15, "P": 8, "D": 8, "C": 4, "M": 3, "L": 1, "O": 5, "K": 1}
 
 PATH = re.compile(r"(?:core|jepsen_like|net|reports|sim|src|tests|docs)/[\w./-]*")
@@ -43,12 +44,12 @@ MEMBER = re.compile(r"[A-Z]\w*\.\w+")
 COMMAND = re.compile(r"tercet( .*)?")
 
 
-# ---- what the code defines
+# ---- Definitions in the code
 
 
 @dataclass
 class Names:
-    """What a module or a class defines: names, the values they are given, classes, and the names of bases."""
+    """The definitions of a module or class: names with their values, nested classes and base names."""
 
     values: dict[str, ast.expr | None] = field(default_factory=dict)
     classes: dict[str, Names] = field(default_factory=dict)
@@ -74,7 +75,7 @@ def names_of(body: list[ast.stmt]) -> Names:
 
 
 def own_fields(node: ast.ClassDef) -> dict[str, ast.expr | None]:
-    """What methods assign to ``self``."""
+    """Return the attributes that methods assign to ``self``."""
     found: dict[str, ast.expr | None] = {}
     for inner in ast.walk(node):
         match inner:
@@ -90,7 +91,7 @@ def own_fields(node: ast.ClassDef) -> dict[str, ast.expr | None]:
 
 @cache
 def modules() -> dict[str, Names]:
-    """Every module of ours by its dotted name without ``tercet``."""
+    """Return all project modules by dotted name, without the ``tercet`` prefix."""
     found = {}
     for folder in FOLDERS:
         for path in sorted((ROOT / folder).rglob("*.py")):
@@ -103,7 +104,7 @@ def modules() -> dict[str, Names]:
 
 @cache
 def classes() -> dict[str, list[Names]]:
-    """Every class by its name; some names are used in several modules."""
+    """Return all classes by name. Several modules may define the same name."""
     found: dict[str, list[Names]] = {}
     for module in modules().values():
         for name, inner in module.classes.items():
@@ -113,13 +114,13 @@ def classes() -> dict[str, list[Names]]:
 
 @cache
 def all_names() -> frozenset[str]:
-    """Everything that a module defines at its top."""
+    """Return all module-level names."""
     return frozenset(name for module in modules().values() for name in module.values)
 
 
 @cache
 def all_strings() -> frozenset[str]:
-    """Every string in the code."""
+    """Return all string literals in the code."""
     paths = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
     trees = (ast.parse(path.read_text()) for path in paths if not path.name.endswith("_pb2.py"))
     return frozenset(
@@ -131,14 +132,14 @@ def all_strings() -> frozenset[str]:
 
 
 def has_member(owner: Names, name: str) -> bool:
-    """Whether a class, or a base of it, defines ``name``."""
+    """Return whether a class or one of its bases defines ``name``."""
     if name in owner.values:
         return True
     return any(has_member(base, name) for each in owner.bases for base in classes().get(each, ()))
 
 
 def resolve(dotted: str) -> tuple[bool, ast.expr | None]:
-    """Whether a dotted name leads to a module or a definition, and the value that it is given there."""
+    """Return whether a dotted name resolves to a module or definition, and its assigned value."""
     parts = dotted.removeprefix("tercet.").split(".")
     for length in range(len(parts), 0, -1):
         place = modules().get(".".join(parts[:length]))
@@ -156,16 +157,16 @@ def resolve(dotted: str) -> tuple[bool, ast.expr | None]:
     return has_member(place, rest[-1]), place.values.get(rest[-1])
 
 
-# ---- what the documents say
+# ---- Claims in the documents
 
 
 def quoted(text: str) -> list[str]:
-    """The words in backticks."""
+    """Return the code spans (text in backticks)."""
     return re.findall(r"`([^`\n]+)`", text)
 
 
 def tables(text: str) -> Iterator[tuple[list[str], list[list[str]]]]:
-    """Each table as its heads and its rows of cells."""
+    """Yield the header and the rows of each Markdown table."""
     lines = [line for line in text.splitlines() if line.startswith("|") or not line.strip()]
     for block in "\n".join(lines).split("\n\n"):
         rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in block.strip().splitlines()]
@@ -188,7 +189,7 @@ def command_exists(words: list[str]) -> bool:
 
 
 def exists(word: str) -> bool:
-    """Whether a word in backticks is there, when it looks like something that must be."""
+    """Return False if a code span looks like a path, name or command but does not exist."""
     if PATH.fullmatch(word):
         return (ROOT / word).exists()
     if FILE.fullmatch(word):
@@ -204,7 +205,7 @@ def exists(word: str) -> bool:
 
 
 def is_ours(word: str) -> bool:
-    """As ``exists``, for the column "Ours": there every word must be something, and be there."""
+    """Check a code span in the "Ours" column, where every span must refer to something that exists."""
     if re.fullmatch(r'"[^"]+"', word):
         return word[1:-1] in all_strings()
     if re.fullmatch(r"[A-Za-z_]\w*", word):
@@ -214,7 +215,7 @@ def is_ours(word: str) -> bool:
 
 
 def unknown_words(text: str, *, only_ours: bool) -> list[str]:
-    """The words of a document that name something which is not there."""
+    """Return the code spans of a document that refer to something that does not exist."""
     if not only_ours:
         return [word for word in quoted(text) if not exists(word)]
     found = []
@@ -234,7 +235,7 @@ _OPERATORS: Final[Mapping[type[ast.operator], Callable[[float, float], float]]] 
 
 
 def number(node: ast.expr | None) -> float | None:
-    """The number that an expression spells; None when it is anything else."""
+    """Evaluate a constant numeric expression; return None for any other expression."""
     match node:
         case ast.Constant(value=int() | float() as value):
             return value
@@ -246,7 +247,7 @@ def number(node: ast.expr | None) -> float | None:
 
 
 def wrong_values(text: str) -> list[str]:
-    """Rows of tables of values that the code contradicts, or says nothing about."""
+    """Return the rows of "Value" tables that do not match a constant in the code."""
     found = []
     for heads, rows in tables(text):
         if heads[1] != "Value":
@@ -255,7 +256,7 @@ def wrong_values(text: str) -> list[str]:
             said = number(ast.parse(row[1], mode="eval").body)
             real = number(resolve(quoted(row[0])[0])[1])
             if said is None or said != real:
-                found.append(f"{row[0]}: {row[1]}, in the code {real}")
+                found.append(f"{row[0]}: documented as {row[1]}, but the code has {real}")
     return found
 
 
@@ -263,7 +264,7 @@ FaultRow = tuple[str, str, str, str, str, bool]
 
 
 def documented_faults(text: str) -> list[FaultRow]:
-    """Kind, code, family, targets, amount, destructive."""
+    """Return (kind, code, family, targets, amount, destructive) for each documented fault."""
     for heads, rows in tables(text):
         if heads[0] == "Kind":
             return [
@@ -288,17 +289,17 @@ def real_faults() -> list[FaultRow]:
 
 
 def missing_rows(text: str) -> list[str]:
-    """The rows of the catalogue that a document says are not there yet."""
+    """Return the catalog IDs that a document lists as not implemented."""
     return [row[0] for heads, rows in tables(text) if heads[0] == "Id" for row in rows]
 
 
 def figures(text: str) -> list[tuple[str, str]]:
-    """The fenced excerpts of transcripts: name and what is quoted."""
+    """Return the name and text of each fenced transcript excerpt."""
     return re.findall(r"^```text (raft_\w+)\n(.*?)\n```$", text, re.MULTILINE | re.DOTALL)
 
 
 def is_excerpt(quoted_text: str, whole: str) -> bool:
-    """Whether the parts, which lines of dots separate, are whole lines of a text and in its order."""
+    """Return whether the parts between ``...`` lines occur in the text as complete lines, in order."""
     place, whole = 0, f"\n{whole}\n"
     for part in quoted_text.split("\n...\n"):
         place = whole.find(f"\n{part}\n", place)
@@ -309,29 +310,29 @@ def is_excerpt(quoted_text: str, whole: str) -> bool:
 
 
 def documented_rules(text: str) -> list[list[str]]:
-    """The rows of the table of rules: rule, sentence, source."""
+    """Return the rows of the rule table: rule, description, source."""
     return [row for heads, rows in tables(text) if heads[0] == "Rule" for row in rows]
 
 
-# ---- the tests
+# ---- Tests
 
 
-def test_there_is_documentation() -> None:
+def test_core_documents_exist() -> None:
     assert {"architecture.md", "faults.md", "log-format.md", "names.md"} <= {path.name for path in DOCS}
 
 
 @pytest.mark.parametrize("path", DOCS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_what_a_document_names_is_there(path: Path) -> None:
+def test_documented_names_exist(path: Path) -> None:
     assert unknown_words(path.read_text(), only_ours=path == NAMES) == []
 
 
 @pytest.mark.parametrize("path", DOCS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_the_numbers_of_a_document_are_those_of_the_code(path: Path) -> None:
+def test_documented_values_match_the_code(path: Path) -> None:
     assert wrong_values(path.read_text()) == []
 
 
 @pytest.mark.parametrize("path", DOCS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_links_between_documents_lead_somewhere(path: Path) -> None:
+def test_relative_links_resolve(path: Path) -> None:
     links = [link for link in re.findall(r"\]\(([^)#]+)[^)]*\)", path.read_text()) if "://" not in link]
     assert [link for link in links if not (path.parent / link).is_file()] == []
 
@@ -341,11 +342,11 @@ def test_every_finding_is_listed() -> None:
     assert sorted(listed) == sorted(path.stem for path in FINDINGS.glob("*.sh"))
 
 
-def test_the_table_of_faults_is_the_one_of_the_simulator() -> None:
+def test_fault_table_matches_the_simulator() -> None:
     assert documented_faults(FAULTS.read_text()) == real_faults()
 
 
-def test_every_row_of_the_catalogue_is_either_a_kind_or_said_to_be_missing() -> None:
+def test_each_catalog_row_is_implemented_or_listed_as_missing() -> None:
     missing = missing_rows(FAULTS.read_text())
     catalogue = [f"{letter}{n}" for letter, count in CATALOGUE.items() for n in range(1, count + 1)]
     codes = {code for kind in KINDS.values() for code in kind.code.split(", ")}
@@ -353,14 +354,14 @@ def test_every_row_of_the_catalogue_is_either_a_kind_or_said_to_be_missing() -> 
     assert codes <= set(catalogue)
 
 
-def test_the_figures_of_the_walk_through_raft_are_what_the_transcripts_say() -> None:
+def test_raft_guide_figures_match_the_transcripts() -> None:
     found = figures(RAFT.read_text())
     assert len(found) >= 15
     wrong = [name for name, text in found if not is_excerpt(text, (TRANSCRIPTS / f"{name}.txt").read_text())]
     assert wrong == []
 
 
-def test_a_figure_that_says_something_else_is_noticed() -> None:
+def test_excerpt_check_detects_a_modified_figure() -> None:
     whole = "one\ntwo\nthree\nfour"
     assert is_excerpt("one\n...\nthree\nfour", whole)
     assert not is_excerpt("one\nthree", whole)
@@ -368,7 +369,7 @@ def test_a_figure_that_says_something_else_is_noticed() -> None:
     assert not is_excerpt("thre", whole)
 
 
-def test_the_table_of_rules_is_the_one_of_the_core() -> None:
+def test_rule_table_matches_the_raft_core() -> None:
     assert documented_rules(RAFT.read_text()) == [[rule, *said] for rule, said in RULES.items()]
 
 
@@ -380,24 +381,24 @@ def test_the_table_of_rules_is_the_one_of_the_core() -> None:
         "tercet sing", "tercet sim dance", "tercet campaign lose",
     ],
 )  # fmt: skip
-def test_a_name_that_is_not_there_is_noticed(word: str) -> None:
+def test_name_check_detects_an_unknown_name(word: str) -> None:
     assert unknown_words(f"As `{word}` shows.", only_ours=False) == [word]
 
 
 @pytest.mark.parametrize("word", ["Progress.match_indices", "NoSuchName", "any words", '"no such text"'])
-def test_a_name_of_ours_that_is_not_there_is_noticed(word: str) -> None:
+def test_name_check_detects_an_unknown_name_in_the_ours_column(word: str) -> None:
     table = f"| Raft | Ours |\n|---|---|\n| term | `Progress.match_index`, `{word}` |\n"
     assert unknown_words(table, only_ours=True) == [word]
 
 
 @pytest.mark.parametrize("value", ["8191", "1 << 14"])
-def test_a_number_that_is_wrong_is_noticed(value: str) -> None:
+def test_value_check_detects_a_wrong_number(value: str) -> None:
     table = "| Name | Value |\n|---|---|\n| `net.node.core_loop.Limits.inbox_messages` | {} |\n"
     assert wrong_values(table.format("8192")) == wrong_values(table.format("1 << 13")) == []
     assert len(wrong_values(table.format(value))) == 1
 
 
-def test_a_fault_that_is_described_wrongly_is_noticed() -> None:
+def test_fault_check_detects_a_wrong_description() -> None:
     text = FAULTS.read_text()
     for right, wrong in (("`clog`", "`clogs`"), ("1..100 ms", "1..99 ms"), (" (destructive)", "")):
         assert right in text

@@ -1,4 +1,4 @@
-"""``docs/embed.md``: its program is a cluster, on this machine and in simulated worlds."""
+"""Run the program from ``docs/embed.md`` as a real cluster and in simulation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ GUIDE = (Path(__file__).parent.parent / "docs" / "embed.md").read_text()
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """The guide's files, with ports that nobody else has."""
+    """Write the guide's files to a directory, replacing their ports with free ones."""
     ports: dict[str, str] = {}
     for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", GUIDE, re.DOTALL):
         for port in re.findall(r"127\.0\.0\.1:(\d+)", text):
@@ -32,7 +32,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 class Program:
-    """The guide's program as one of the members."""
+    """One member process that runs the guide's program."""
 
     def __init__(self, folder: Path, name: str, stack: ExitStack) -> None:
         environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
@@ -48,7 +48,7 @@ class Program:
         stack.callback(self.process.kill)
 
     def says(self) -> str:
-        """Its first line."""
+        """Read one line of output. Kill the process on timeout."""
         assert self.process.stdout is not None
         give_up = threading.Timer(PATIENCE, self.process.kill)
         give_up.start()
@@ -60,12 +60,12 @@ class Program:
 
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
-    """Ends what a test has started."""
+    """Provide an exit stack that stops the processes that a test starts."""
     with ExitStack() as found:
         yield found
 
 
-def test_three_programs_vote_and_one_that_was_killed_goes_on(folder: Path, stack: ExitStack) -> None:
+def test_three_embedded_members_vote_and_a_killed_one_recovers(folder: Path, stack: ExitStack) -> None:
     programs = {name: Program(folder, name, stack) for name in ("n1", "n2", "n3")}
     said = [program.says() for program in programs.values()]
     assert sorted(line.split(": ")[1] for line in said) == ["1", "2", "3"]
@@ -74,5 +74,5 @@ def test_three_programs_vote_and_one_that_was_killed_goes_on(folder: Path, stack
     assert Program(folder, "n1", stack).says() == "n1 votes for ann: 4"
 
 
-def test_the_guides_test_passes(folder: Path) -> None:
+def test_example_test_from_the_guide_passes(folder: Path) -> None:
     assert "1 passed" in run_pytest(folder, "test_votes.py")

@@ -1,6 +1,6 @@
-"""The pages of the examples are run: each block as in a terminal, until all that it shows was said.
+"""Run the console blocks of each example page and wait for the output that they show.
 
-A command that ends in ``&`` runs on beside the others, and is ended with the page.
+A command that ends in ``&`` runs in the background and is killed at the end of its block.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def test_every_program_has_a_page_and_a_test_and_is_in_the_table() -> None:
+def test_every_example_has_a_page_a_test_and_an_index_entry() -> None:
     programs = {path.stem for path in EXAMPLES.glob("*.py") if not path.stem.startswith("test_")}
     assert {page.stem for page in PAGES} == programs
     assert {path.stem.removeprefix("test_") for path in EXAMPLES.glob("test_*.py")} == programs
@@ -37,7 +37,7 @@ def test_every_program_has_a_page_and_a_test_and_is_in_the_table() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: path.stem)
-def test_what_a_page_calls_a_proof_is_a_test(page: Path) -> None:
+def test_every_test_cited_by_a_page_exists(page: Path) -> None:
     proofs = re.findall(r"`(test_\w+)`", page.read_text())
     assert proofs
     tests = (EXAMPLES / f"test_{page.stem}.py").read_text()
@@ -46,7 +46,7 @@ def test_what_a_page_calls_a_proof_is_a_test(page: Path) -> None:
 
 @pytest.mark.needs("etcdctl")
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: path.stem)
-def test_a_page_shows_what_happens(page: Path, cluster: Cluster, tmp_path: Path) -> None:
+def test_page_commands_produce_the_shown_output(page: Path, cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(EXAMPLES)
     blocks = re.findall(r"```console\n(.*?)```", page.read_text(), re.DOTALL)
     assert blocks
@@ -55,9 +55,9 @@ def test_a_page_shows_what_happens(page: Path, cluster: Cluster, tmp_path: Path)
 
 
 def play(lines: list[str], cluster: Cluster, folder: Path) -> None:
-    """Run the commands of a block, and wait until everything that it shows has been said.
+    """Run the commands of a console block and wait until all shown lines have been printed.
 
-    Each has a screen of its own: on a shared one, programs that do not buffer get into each other's lines.
+    Each command writes to a separate file, because unbuffered programs would interleave within lines.
     """
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
     where = {"PATH": path, "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": cluster.endpoints}

@@ -1,4 +1,4 @@
-"""The walls of the house: folders, packaging, import rules, and what drivers must not touch."""
+"""Architecture checks: directory layout, packaging, import rules and the I/O restrictions on drivers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("core", "jepsen_like", "net", "reports", "sim")
-#: Files of net that run as a process of their own or implement the real ports.
+#: Modules in net that are process entry points or implement the real I/O interfaces.
 NOT_DRIVERS = {
     "net/real/world.py",
     "net/real/backend.py",
@@ -42,7 +42,7 @@ NOT_DRIVERS = {
     "net/telemetry/log_outputs.py",
     "net/telemetry/log_rotation.py",
 }
-#: Modules a driver must reach through its World.
+#: Drivers must use their World instead of these modules.
 FORBIDDEN_MODULES = {
     "asyncio", "datetime", "os", "secrets", "socket", "subprocess", "threading", "time", "uuid",
 }  # fmt: skip
@@ -60,7 +60,7 @@ def python_files(folder: str) -> list[Path]:
     return sorted(p for p in (ROOT / folder).rglob("*.py") if not p.name.endswith("_pb2.py"))
 
 
-def test_the_package_list_names_every_package_on_the_disk() -> None:
+def test_package_list_matches_the_directory_tree() -> None:
     listed = project()["tool"]["setuptools"]["packages"]
     found = ["tercet"]
     for folder in FOLDERS:
@@ -69,7 +69,7 @@ def test_the_package_list_names_every_package_on_the_disk() -> None:
     assert listed == sorted(found)
 
 
-def test_the_import_name_is_mapped_and_linked_to_the_root_folders() -> None:
+def test_package_dirs_and_symlinks_point_to_the_root_directories() -> None:
     mapping = project()["tool"]["setuptools"]["package-dir"]
     assert mapping == {"tercet": "src/tercet", **{f"tercet.{name}": name for name in FOLDERS}}
     for name in FOLDERS:
@@ -78,19 +78,19 @@ def test_the_import_name_is_mapped_and_linked_to_the_root_folders() -> None:
         assert str(link.readlink()) == f"../../{name}"
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
+def test_no_import_cycles() -> None:
     graph = grimp.build_graph("tercet", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
-    TopologicalSorter(imports).prepare()  # a CycleError names the circle
+    TopologicalSorter(imports).prepare()  # raises a CycleError that names the cycle
 
 
-def test_the_root_folders_are_no_top_level_packages(tmp_path: Path) -> None:
+def test_root_directories_are_not_importable_as_top_level_packages(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", "import core"], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 1
     assert "ModuleNotFoundError" in done.stderr
 
 
-def test_every_module_says_what_it_is_and_what_is_public() -> None:
+def test_every_module_has_a_docstring_and_declares_its_exports() -> None:
     silent = []
     for folder in FOLDERS:
         for path in python_files(folder):
@@ -104,7 +104,7 @@ def test_every_module_says_what_it_is_and_what_is_public() -> None:
 
 
 def _escapes(path: Path) -> list[str]:
-    """What a driver uses of the machine behind the World's back."""
+    """Return the operating system facilities that a driver uses without going through its World."""
     found = []
     for node in ast.walk(ast.parse(path.read_text())):
         match node:
@@ -119,11 +119,13 @@ def _escapes(path: Path) -> list[str]:
     return [f"{path.relative_to(ROOT)}: {name}" for name in found]
 
 
-def test_drivers_use_nothing_of_the_machine_but_their_world() -> None:
+def test_drivers_access_the_host_only_through_their_world() -> None:
     escapes = []
     for path in python_files("net"):
         relative = str(path.relative_to(ROOT))
-        if relative not in NOT_DRIVERS and not relative.startswith(("net/cli/ctl/", "net/cli/cluster/")):
+        if relative not in NOT_DRIVERS and not relative.startswith(
+            ("net/cli/ctl/", "net/cli/ctl_v2/", "net/cli/cluster/")
+        ):
             escapes += _escapes(path)
     assert escapes == []
 
@@ -131,13 +133,15 @@ def test_drivers_use_nothing_of_the_machine_but_their_world() -> None:
 @pytest.mark.parametrize(
     "text", ["import time", "import trio\ntrio.sleep(1)", "from socket import socket", "open('x')"]
 )
-def test_the_driver_rule_would_notice(text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_driver_check_detects_direct_host_access(
+    text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys.modules[__name__], "ROOT", tmp_path)
     (tmp_path / "driver.py").write_text(text)
     assert _escapes(tmp_path / "driver.py")
 
 
-def test_few_modules_touch_trios_private_names() -> None:
+def test_only_the_simulator_engine_uses_trio_internals() -> None:
     private = re.compile(r"_ALLOW_DETERMINISTIC_SCHEDULING|trio\._core")
     users = [
         str(path.relative_to(ROOT))
@@ -145,10 +149,10 @@ def test_few_modules_touch_trios_private_names() -> None:
         for path in python_files(folder)
         if private.search(path.read_text())
     ]
-    assert users == ["sim/engine/seeds.py", "sim/engine/fast_scheduler.py"]
+    assert users == ["sim/engine/fast_scheduler.py", "sim/engine/seeds.py"]
 
 
-def test_no_file_names_a_machine() -> None:
+def test_no_file_contains_a_host_specific_path() -> None:
     listed = subprocess.run(
         ["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, capture_output=True, text=True, check=True
     ).stdout.split("\n")

@@ -1,4 +1,4 @@
-"""What is shipped to run members by names only flags, variables and keys that exist."""
+"""Check that the deployment files in ``packaging/`` use only existing flags, variables and keys."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ VARIABLES = {"ETCD_" + name.upper().replace("-", "_") for name in FLAGS}
 
 
 def unit() -> list[tuple[str, str]]:
-    """Every setting of the unit, in order; some come twice."""
+    """Return the settings of the systemd unit in order. A name may occur more than once."""
     found: list[tuple[str, str]] = []
     for line in (PACKAGING / "tercet.service").read_text().splitlines():
         name, equals, value = line.partition("=")
@@ -39,7 +39,7 @@ def unit() -> list[tuple[str, str]]:
 
 
 def image() -> dict[str, list[str]]:
-    """The instructions of the last stage by name."""
+    """Return the instructions of the last Containerfile stage, grouped by name."""
     text = re.sub(r"\\\n\s*", " ", (PACKAGING / "Containerfile").read_text())
     found: dict[str, list[str]] = {}
     for line in text.rpartition("FROM ")[2].splitlines()[1:]:
@@ -57,7 +57,7 @@ def compose() -> dict[str, Any]:
     return dict(yaml.safe_load((PACKAGING / "compose.yaml").read_text()))
 
 
-def test_the_unit_is_well_formed_and_starts_a_member() -> None:
+def test_systemd_unit_is_well_formed_and_starts_a_member() -> None:
     parser = configparser.ConfigParser(strict=False, interpolation=None)
     parser.read(PACKAGING / "tercet.service")
     assert parser.sections() == ["Unit", "Service", "Install"]
@@ -70,7 +70,7 @@ def test_the_unit_is_well_formed_and_starts_a_member() -> None:
 
 
 def started(folder: Path, words: list[str], **variables: str) -> list[str]:
-    """What the image's entry point runs: the program's name and its arguments."""
+    """Return the program name and arguments that the image's entry point executes."""
     for name in ("etcd", "etcdctl"):
         (folder / name).write_text('#!/bin/sh\nbasename "$0"\nprintf "%s\\n" "$@"\n')
         (folder / name).chmod(0o755)
@@ -79,12 +79,13 @@ def started(folder: Path, words: list[str], **variables: str) -> list[str]:
     return subprocess.check_output([PACKAGING / "entrypoint", *words], env=environment, text=True).split()
 
 
-def test_the_image_takes_what_etcds_image_takes(tmp_path: Path) -> None:
-    """Flags, variables, a whole command line with or without a path, and other programs."""
+def test_image_accepts_the_same_invocations_as_the_etcd_image(tmp_path: Path) -> None:
+    """Cover flags, variables, a full command line with or without a path, and other programs."""
     found = image()
     assert json.loads(found["ENTRYPOINT"][0]) == ["tercet-entrypoint"]
     assert "ln -s tercet /usr/local/bin/etcd " in found["RUN"][0]
-    assert [name for name in variables_of_the_image() if name.startswith("ETCD_")] == []  # a flag would clash
+    # conflicts with flags
+    assert [name for name in variables_of_the_image() if name.startswith("ETCD_")] == []
     flags = ["-name", "n1"]
     assert started(tmp_path, flags) == ["etcd", *flags]
     assert started(tmp_path, ["etcd", *flags]) == ["etcd", *flags]
@@ -97,7 +98,7 @@ def test_the_image_takes_what_etcds_image_takes(tmp_path: Path) -> None:
         assert config.listen_client_urls == ("http://0.0.0.0:2379",)
 
 
-def test_the_composed_members_are_one_cluster() -> None:
+def test_compose_services_form_one_cluster() -> None:
     services = compose()["services"]
     ids = []
     for name, service in services.items():
@@ -112,7 +113,7 @@ def test_the_composed_members_are_one_cluster() -> None:
     assert len({service["ports"][0] for service in services.values()}) == 3
 
 
-def test_the_configuration_file_holds_known_keys_and_works() -> None:
+def test_sample_config_has_only_known_keys_and_parses() -> None:
     path = PACKAGING / "tercet.conf.yml"
     sections = ("client-transport-security", "peer-transport-security")
     keys = yaml.safe_load(path.read_text())
@@ -123,7 +124,7 @@ def test_the_configuration_file_holds_known_keys_and_works() -> None:
 
 
 @pytest.mark.needs("etcdctl")
-def test_the_backup_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -> None:
+def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -> None:
     unit = (PACKAGING / "tercet-backup.service").read_text()
     commands = [line.partition("=")[2] for line in unit.splitlines() if line.startswith("ExecStart")]
     for number in range(50):
@@ -144,5 +145,5 @@ def test_the_backup_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_every_file_is_explained(name: str) -> None:
+def test_readme_describes_every_file(name: str) -> None:
     assert f"[`{name}`]({name})" in (PACKAGING / "README.md").read_text()

@@ -1,4 +1,4 @@
-"""The plugin in a pytest of its own, beside pytest-trio, as a user has it."""
+"""Run the pytest plugin in a separate pytest process together with pytest-trio, as a user would."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def run_pytest(folder: Path, *arguments: str) -> str:
     return done.stdout + done.stderr
 
 
-def test_the_guides_race_is_found_and_the_printed_command_shows_it_again(tmp_path: Path) -> None:
+def test_guide_race_is_found_and_the_printed_command_reproduces_it(tmp_path: Path) -> None:
     example = re.search(r"```python\n(# test_jobs.py\n.*?)```", GUIDE.read_text(), re.DOTALL)
     assert example is not None
     (tmp_path / "test_jobs.py").write_text(example[1])
@@ -41,8 +41,8 @@ def test_the_guides_race_is_found_and_the_printed_command_shows_it_again(tmp_pat
     assert "1 failed" in again
 
 
-def test_an_installed_tercet_runs_under_pytest_as_it_is(pytestconfig: pytest.Config) -> None:
-    """pytest lists whatever comes with a plugin for having its asserts rewritten."""
+def test_installed_package_is_exempt_from_assertion_rewriting(pytestconfig: pytest.Config) -> None:
+    """By default, pytest marks all modules distributed with a plugin for assertion rewriting."""
     hook = AssertionRewritingHook(pytestconfig)
     hook.mark_rewrite("tercet")
     assert hook.find_spec("tercet.core", tercet.__path__) is not None

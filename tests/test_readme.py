@@ -1,9 +1,9 @@
-"""The README is run: every command in it works as it stands, and what it promises about output holds.
+"""Run every command in the README verbatim and check its output.
 
-A ``console`` block is read as commands (``$ ...``), each with the output that follows it. Output is
-illustrative where it tells times and sizes; the rest must be there for real, verdicts and digests above all,
-as ``_promises`` picks them: a digest is the same for everybody, until the simulated code changes.
-``exit status N`` after a command is its expected exit status.
+A ``console`` block consists of commands (``$ ...``), each followed by its output. Times and sizes are
+illustrative. The rest, as selected by ``_promises``, must appear in the real output, in particular verdicts
+and digests: a digest is the same on every host until the simulated code changes. ``exit status N`` after a
+command gives its expected exit status.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import pytest
 from .e2e.processes import PATIENT
 
 ROOT = Path(__file__).parent.parent
-#: Run by the fixture below, and by continuous integration itself.
+#: The first is run by the fixture below, the second by continuous integration.
 SPECIAL = ("make cluster", "make test")
 
 
@@ -36,7 +36,7 @@ class Command:
 
     @property
     def status(self) -> int:
-        """The exit status that the README says."""
+        """The exit status that the README shows."""
         found = [int(line.split()[-1]) for line in self.shown if line.startswith("exit status ")]
         return found[0] if found else 0
 
@@ -53,12 +53,12 @@ def commands() -> list[Command]:
 
 
 def _promises(command: Command) -> list[str]:
-    """The parts of the shown output that do not depend on the machine."""
+    """Return the parts of the shown output that do not depend on the host."""
     stable = []
     for line in command.shown:
         if re.match(r"(exit status|  (member|n\d)\b)", line):
             continue
-        if re.search(r"digest|\d m?s\)|CPU s|records| \d+\.\d\d ", line):  # times, or what any change moves
+        if re.search(r"digest|\d m?s\)|CPU s|records| \d+\.\d\d ", line):  # volatile values
             stable += re.findall(r"digest [0-9a-f]{16,}", line)
             stable += re.findall(r": (?:in)?valid|^(?:in)?valid|^seed \d+  valid|\d+ -> \d+  \d+/\d+", line)
         else:
@@ -68,7 +68,7 @@ def _promises(command: Command) -> list[str]:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A working folder in which the README's relative paths exist."""
+    """Create a working directory in which the README's relative paths exist."""
     made = tmp_path_factory.mktemp("readme")
     (made / "tests").symlink_to(ROOT / "tests")
     return made
@@ -81,7 +81,7 @@ def _environment() -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def running(folder: Path) -> Iterator[None]:
-    """``make cluster``, as a person would start and stop it; its data goes elsewhere."""
+    """Start ``make cluster`` with a temporary data directory, and stop it with Ctrl-C."""
     log = folder / "cluster.log"
     with open(log, "wb") as out:
         process = subprocess.Popen(
@@ -106,7 +106,7 @@ def running(folder: Path) -> Iterator[None]:
 
 
 def _needs(line: str) -> list[str]:
-    """The programs that a command needs besides ours."""
+    """Return the external programs that a command needs."""
     if line.startswith("tercet bench --members"):
         return ["etcd", "h2load"]
     word = line.split()[0]
@@ -120,12 +120,12 @@ ORDINARY = [
 ]
 
 
-def test_the_two_commands_are_there_and_ci_runs_the_second() -> None:
+def test_readme_shows_both_make_targets_and_ci_runs_make_test() -> None:
     assert [c.line for c in commands() if c.line in SPECIAL] == list(SPECIAL)
     assert re.search(r"^make test$", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
 
 
-def test_every_link_and_picture_exists() -> None:
+def test_links_and_images_resolve() -> None:
     targets = re.findall(r"\]\(([^)#]+)\)", (ROOT / "README.md").read_text())
     assert targets
     assert [target for target in targets if "://" not in target and not (ROOT / target).exists()] == []
@@ -133,7 +133,7 @@ def test_every_link_and_picture_exists() -> None:
 
 @pytest.mark.usefixtures("running")
 @pytest.mark.parametrize("command", ORDINARY)
-def test_every_command_works_as_it_stands(command: Command, folder: Path) -> None:
+def test_readme_command_produces_the_shown_output(command: Command, folder: Path) -> None:
     done = subprocess.run(
         command.line, shell=True, cwd=folder, env=_environment(), capture_output=True, text=True, timeout=1200
     )

@@ -1,1 +1,1 @@
-"""Users, roles and what they may do: the replicated half of authentication, and the checks in front of it."""
+"""The replicated state of authentication (users, roles, permissions) and the authorization checks."""

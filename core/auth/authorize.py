@@ -1,9 +1,9 @@
-"""Whether a command may be done for whom it is proposed; asked when its entry is applied, and by reads.
+"""Authorization checks. They run when a write is applied and when a read is served.
 
-Checks return the refusal or None. While authentication is off nothing is refused. A request whose member
-decided at an older revision of the auth store is refused, too: what it was told may no longer hold.
+Each check returns an error, or None if the request is allowed. Everything is allowed while auth is disabled.
+A request that was authenticated at an older auth revision is rejected, because its credentials may be stale.
 
-A put needs the same rights wherever it stands.
+A put needs the same permissions inside and outside a transaction.
 
 Source: etcd's ``apply_auth.go`` of 3.4.44.
 """
@@ -26,7 +26,7 @@ __all__ = [
 
 
 def check_keys(auth: AuthStore, who: Identity, key: bytes, range_end: bytes, kind: int) -> RpcError | None:
-    """Refuse READ or WRITE of a range: USER_EMPTY, AUTH_OLD_REVISION or PERMISSION_DENIED."""
+    """Check READ or WRITE access to a range. Errors: USER_EMPTY, AUTH_OLD_REVISION, PERMISSION_DENIED."""
     if not auth.enabled:
         return None
     if not who.revision:
@@ -37,7 +37,7 @@ def check_keys(auth: AuthStore, who: Identity, key: bytes, range_end: bytes, kin
 
 
 def check_admin(auth: AuthStore, who: Identity) -> RpcError | None:
-    """Refuse everybody but users with the role root: USER_EMPTY or PERMISSION_DENIED."""
+    """Require the root role. Errors: USER_EMPTY, PERMISSION_DENIED."""
     if not auth.enabled:
         return None
     if not who.name:
@@ -46,17 +46,17 @@ def check_admin(auth: AuthStore, who: Identity) -> RpcError | None:
 
 
 def check_user(auth: AuthStore, who: Identity) -> RpcError | None:
-    """Refuse who does not say a name: USER_EMPTY."""
+    """Require an authenticated user. Error: USER_EMPTY."""
     return rpc_errors.USER_EMPTY if auth.enabled and not who.name else None
 
 
 def check_range(auth: AuthStore, who: Identity, request: rpc.RangeRequest) -> RpcError | None:
-    """Refuse reading what is not to be read."""
+    """Require read access to the range."""
     return check_keys(auth, who, request.key, request.range_end, READ)
 
 
 def check_put(auth: AuthStore, who: Identity, request: rpc.PutRequest, lessor: Lessor) -> RpcError | None:
-    """Refuse a put, also one that hangs its key on a lease of somebody else's keys."""
+    """Require write access to the key and to all keys of its lease, and read access for ``prev_kv``."""
     error = check_keys(auth, who, request.key, b"", WRITE)
     if error is None and request.lease:
         error = check_lease_keys(auth, who, request.lease, lessor, WRITE)
@@ -66,15 +66,15 @@ def check_put(auth: AuthStore, who: Identity, request: rpc.PutRequest, lessor: L
 
 
 def check_call(auth: AuthStore, who: Identity, machine: str, method: str, kind: int) -> RpcError | None:
-    """Refuse a call to a machine of users: it needs a right for the key ``machine/NAME/METHOD``.
+    """Check a user state machine call against the permissions for the key ``machine/NAME/METHOD``.
 
-    To WRITE for a command, to READ for a query. Keys of that name need not exist.
+    A command needs WRITE and a query needs READ. The key need not exist.
     """
     return check_keys(auth, who, f"machine/{machine}/{method}".encode(), b"", kind)
 
 
 def check_delete(auth: AuthStore, who: Identity, request: rpc.DeleteRangeRequest) -> RpcError | None:
-    """Refuse a deletion; one that shows what it deleted needs the right to read."""
+    """Require write access to the range, and read access for ``prev_kv``."""
     return check_keys(auth, who, request.key, request.range_end, WRITE) or (
         check_keys(auth, who, request.key, request.range_end, READ) if request.prev_kv else None
     )
@@ -83,7 +83,7 @@ def check_delete(auth: AuthStore, who: Identity, request: rpc.DeleteRangeRequest
 def check_lease_keys(
     auth: AuthStore, who: Identity, lease_id: int, lessor: Lessor, kind: int
 ) -> RpcError | None:
-    """Refuse what touches all keys of a lease: to end it writes them, to list them reads them."""
+    """Check access to all keys of a lease: WRITE to revoke it, READ to list them."""
     lease = lessor.get(lease_id)
     for key in lease.keys if lease is not None else ():
         error = check_keys(auth, who, key, b"", kind)
@@ -93,7 +93,7 @@ def check_lease_keys(
 
 
 def check_txn(auth: AuthStore, who: Identity, request: rpc.TxnRequest, lessor: Lessor) -> RpcError | None:
-    """Refuse a transaction of which any part, done or not, is refused."""
+    """Check every comparison and every operation in both branches of a transaction."""
     for compare in request.compare:
         error = check_keys(auth, who, compare.key, compare.range_end, READ)
         if error is not None:
@@ -123,12 +123,12 @@ def _check_operations(
 
 
 def check_user_get(auth: AuthStore, who: Identity, name: str) -> RpcError | None:
-    """Everybody may look at their own user."""
+    """Require the root role, unless the user requests their own record."""
     error = check_admin(auth, who)
     return None if error is not None and who.name and who.name == name else error
 
 
 def check_role_get(auth: AuthStore, who: Identity, role: str) -> RpcError | None:
-    """Everybody may look at the roles they have."""
+    """Require the root role, unless the user has the requested role."""
     error = check_admin(auth, who)
     return None if error is not None and auth.has_role(who.name, role) else error

@@ -1,9 +1,9 @@
-"""The auth commands of the log, and who may have them done.
+"""Auth commands in the log, and the authorization of all commands at apply time.
 
-``AuthCommands`` is the handler table that the machine includes. ``As user``: a proposal made while
-authentication is on is wrapped with the identity that the proposing member found (``wrap``), and when its
-entry is applied the machine asks ``refusal`` whether that identity may. Proposals of the members themselves
-(lease expiry, versions, ...) are not wrapped and not guarded.
+``AuthCommands`` provides the handlers for the state machine. While auth is enabled, the proposing member
+wraps each proposal in an ``AS_USER`` command with the caller's identity (``wrap``). The state machine
+authorizes that identity with ``refusal`` when it applies the entry. Internal proposals, such as lease expiry
+and version updates, are neither wrapped nor checked.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ ENABLE, DISABLE, STATUS, AUTHENTICATE = 20, 21, 22, 23
 USER_ADD, USER_GET, USER_LIST, USER_DELETE, USER_CHANGE_PASSWORD, USER_GRANT, USER_REVOKE = range(24, 31)
 ROLE_ADD, ROLE_GET, ROLE_LIST, ROLE_DELETE, ROLE_GRANT, ROLE_REVOKE = range(31, 37)
 
-#: RPC of the Auth service -> command. Authenticate has a payload of its own (``encode_authenticate``).
+#: Maps each RPC of the Auth service to its command. Authenticate has a custom payload
+#: (``encode_authenticate``).
 AUTH_COMMANDS: Mapping[str, int] = {
     "AuthEnable": ENABLE,
     "AuthDisable": DISABLE,
@@ -56,20 +57,20 @@ AUTH_COMMANDS: Mapping[str, int] = {
     "RoleRevokePermission": ROLE_REVOKE,
 }
 
-_OPEN_TO_ALL = (AUTHENTICATE, USER_GET, ROLE_GET)  # or with a rule of their own
+_OPEN_TO_ALL = (AUTHENTICATE, USER_GET, ROLE_GET)  # open to all users, or checked separately
 _PUT, _DELETE_RANGE, _TXN, _LEASE_REVOKE, _MACHINE_CALL = 1, 2, 3, 6, 13
 _GUARDED_KV = (_PUT, _DELETE_RANGE, _TXN, _LEASE_REVOKE)
-_ENVELOPE = Layout(">BQH")  # command, auth revision, bytes of the user's name
+_ENVELOPE = Layout(">BQH")  # command, auth revision, length of the user name
 _NAME_BYTES_MAX = 0xFFFF
-_AUTHENTICATE = Layout(">QB")  # auth revision, bytes of the token's digest
+_AUTHENTICATE = Layout(">QB")  # auth revision, length of the token digest
 
 Answer = tuple[bytes, Delta]
 
 
 def wrap(who: Identity, kind: int, payload: bytes) -> bytes:
-    """The payload of an ``AS_USER`` command around another one.
+    """Wrap a command in an ``AS_USER`` payload.
 
-    A name that does not fit is nobody's, so the command will be refused.
+    A name that is too long is replaced by the empty name, so the command will be rejected.
     """
     name = who.name.encode("utf-8", "replace")
     if len(name) > _NAME_BYTES_MAX:
@@ -78,29 +79,31 @@ def wrap(who: Identity, kind: int, payload: bytes) -> bytes:
 
 
 def unwrap(payload: bytes) -> tuple[Identity, int, bytes]:
-    """Identity, command and payload of an ``AS_USER`` command; raises ``RpcError`` when it is none."""
+    """Return the identity, command and payload of an ``AS_USER`` command. Raises ``RpcError`` if
+    malformed.
+    """
     try:
         kind, revision, size = _ENVELOPE.unpack_from(payload)
         start = _ENVELOPE.size + size
         if len(payload) < start:
-            raise ValueError("cut off")
+            raise ValueError("truncated envelope")
         return Identity(payload[_ENVELOPE.size : start].decode(), revision), kind, payload[start:]
     except (LayoutError, ValueError):
         raise rpc_errors.undecodable("an identity") from None
 
 
 def encode_authenticate(name: str, revision: int, digest: bytes) -> bytes:
-    """The payload of ``AUTHENTICATE``: the password of ``name`` was right at auth ``revision``.
+    """Return the ``AUTHENTICATE`` payload for a user whose password was verified at auth ``revision``.
 
-    ``digest`` is of the token's letters; empty when members do not keep the tokens.
+    ``digest`` is the hash of the token's secret, or empty if members do not store tokens.
     """
     return _AUTHENTICATE.pack(revision, len(digest)) + digest + name.encode()
 
 
 def refusal(auth: AuthStore, lessor: Lessor, who: Identity, kind: int, payload: bytes) -> RpcError | None:
-    """Why a command may not be done for ``who``; None: it may. Raises ``DecodeError``.
+    """Authorize a command: return the error, or None if it is allowed. May raise ``DecodeError``.
 
-    To be asked only while authentication is on. Commands that nobody guards are free.
+    Call this only while auth is enabled. Commands without a rule are allowed.
     """
     if kind in _GUARDED_KV:
         if kind == _PUT:
@@ -127,14 +130,14 @@ def refusal(auth: AuthStore, lessor: Lessor, who: Identity, kind: int, payload: 
 
 
 class AuthCommands:
-    """The handlers by command. ``index`` tells the index of the entry being applied."""
+    """The auth command handlers. ``index`` returns the index of the entry being applied."""
 
     def __init__(self, auth: AuthStore, index: Callable[[], int]) -> None:
         self._auth = auth
         self._index = index
 
     def table(self) -> dict[int, Callable[[bytes], Answer]]:
-        """Payload -> body of the response, and the events (there are none); they raise ``RpcError``."""
+        """Return the handler of each command. Handlers produce no events and may raise ``RpcError``."""
         return {
             ENABLE: self._enable,
             DISABLE: self._disable,
@@ -169,7 +172,7 @@ class AuthCommands:
         return response.SerializeToString(), ()
 
     def _authenticate(self, payload: bytes) -> Answer:
-        """The body's token is the index; the proposing member knows the letters."""
+        """Issue a token. The response has only the index; the proposing member adds the secret."""
         try:
             revision, size = _AUTHENTICATE.unpack_from(payload)
             rest = payload[_AUTHENTICATE.size :]
@@ -237,7 +240,7 @@ class AuthCommands:
 
     def _role_grant(self, payload: bytes) -> Answer:
         request = rpc.AuthRoleGrantPermissionRequest.FromString(payload)
-        self._auth.role(request.name)  # the first to be found missing, as in etcd
+        self._auth.role(request.name)  # report a missing role first, as etcd does
         if not request.HasField("perm"):
             raise rpc_errors.PERMISSION_NOT_GIVEN.with_traceback(None)
         perm = request.perm
@@ -251,7 +254,7 @@ class AuthCommands:
 
 
 def _hash_in(text: str) -> bytes:
-    """The bcrypt hash that a request carries in base64; raises ``RpcError``."""
+    """Decode a request's base64-encoded bcrypt hash. Raises ``RpcError`` if it is malformed."""
     try:
         return b64decode(text, validate=True)
     except (BadBase64, ValueError):

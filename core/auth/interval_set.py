@@ -1,7 +1,7 @@
-"""Which keys a set of permissions covers.
+"""The set of keys that a list of permissions covers.
 
-Permissions are half-open intervals of keys; those that overlap or touch are merged, so a request for a range
-is allowed when one merged interval holds all of it, however many grants it was pieced together from.
+Permissions are half-open key intervals. Overlapping and adjacent intervals are merged, so a range request is
+allowed if one merged interval contains it, even if that interval comes from several grants.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from collections.abc import Iterable
 
 __all__ = ["IntervalSet", "interval"]
 
-#: Start and exclusive end; None: unbounded.
+#: Start and exclusive end; None means unbounded.
 Interval = tuple[bytes, "bytes | None"]
 
 
 def interval(key: bytes, range_end: bytes) -> Interval:
-    """The keys that a request or a permission names by ``key`` and ``range_end``; may be empty."""
+    """Convert etcd's ``key`` and ``range_end`` to an interval, which may be empty."""
     if not range_end:
         return key, key + b"\0"
     return key, (None if range_end == b"\0" else range_end)
 
 
 class IntervalSet:
-    """The union of some intervals; immutable."""
+    """An immutable union of intervals."""
 
     __slots__ = ("_ends", "_starts")
 
@@ -40,7 +40,7 @@ class IntervalSet:
                 self._ends.append(end)
 
     def covers(self, start: bytes, end: bytes | None) -> bool:
-        """Every key in [start, end) is covered; an empty range, where one from its start might be."""
+        """Return whether one merged interval starts at or before ``start`` and ends at or after ``end``."""
         place = bisect_right(self._starts, start) - 1
         if place < 0:
             return False

@@ -1,10 +1,10 @@
-"""Users, roles and the switch: the replicated state of authentication.
+"""The replicated auth state: users, roles, and whether auth is enabled.
 
-Every change counts the auth revision up, so that what was decided before a change can be told from what was
-decided after it. Refusals are raised as ``RpcError`` and leave everything as it was.
+Every change increments the auth revision, so decisions made before a change can be detected as stale. A
+rejected operation raises ``RpcError`` and leaves the state unchanged.
 
-Whoever keeps tokens learns through ``take_notices`` which were given out and which are void; whoever keeps
-the state on disk is told which rows differ, in etcd's own encodings.
+The token provider learns about issued and invalidated tokens from ``take_notices``. Changed rows are reported
+to the backend in etcd's encodings.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from .values import (
 
 __all__ = ["AUTH", "ROLES", "USERS", "AuthStore", "Row"]
 
-#: The buckets of the persistent form.
+#: The backend buckets.
 AUTH, USERS, ROLES = "auth", "auth_users", "auth_roles"
 #: Bucket, key, value.
 Row = tuple[str, bytes, bytes]
@@ -49,14 +49,14 @@ _MAX_NOTICES = 100_000
 
 
 def _forget(bucket: str, key: bytes, value: bytes | None) -> None:
-    """Stand in for a backend where there is none."""
+    """Discard the change. Used when there is no backend."""
 
 
 class AuthStore:
-    """The auth state of one member's machine. Mutable; changed by applied entries alone.
+    """The auth state of one member. Only applied entries modify it.
 
     Args:
-        note: is told of each row that differs: bucket, key, value (None: gone).
+        note: Called with the bucket, key and value of each changed row. None deletes the row.
     """
 
     def __init__(self, note: Callable[[str, bytes, bytes | None], None] = _forget) -> None:
@@ -65,40 +65,40 @@ class AuthStore:
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}
         self._note = note
-        self._coverage: dict[str, tuple[IntervalSet, IntervalSet]] = {}  # by user: to read, to write
-        self._notices: list[TokenEvent] = [CLEAR]  # a store that replaces another: what was known is void
+        self._coverage: dict[str, tuple[IntervalSet, IntervalSet]] = {}  # user -> (readable, writable)
+        self._notices: list[TokenEvent] = [CLEAR]  # this store may replace another: invalidate all tokens
 
-    # ---- questions
+    # ---- queries
 
     def user(self, name: str) -> User:
-        """Raises USER_NOT_FOUND."""
+        """Return the user, or raise USER_NOT_FOUND."""
         user = self.users.get(name)
         if user is None:
             raise rpc_errors.USER_NOT_FOUND.with_traceback(None)
         return user
 
     def role(self, name: str) -> Role:
-        """Raises ROLE_NOT_FOUND."""
+        """Return the role, or raise ROLE_NOT_FOUND."""
         role = self.roles.get(name)
         if role is None:
             raise rpc_errors.ROLE_NOT_FOUND.with_traceback(None)
         return role
 
     def is_root(self, name: str) -> bool:
-        """The user exists and has the role root."""
+        """Return whether the user exists and has the root role."""
         user = self.users.get(name)
         return user is not None and ROOT in user.roles
 
     def has_role(self, name: str, role: str) -> bool:
-        """The user exists and has the role."""
+        """Return whether the user exists and has the role."""
         user = self.users.get(name)
         return user is not None and role in user.roles
 
     def permits(self, name: str, key: bytes, range_end: bytes, kind: int) -> bool:
-        """A user's roles allow READ or WRITE of every key in a range; root may do everything.
+        """Return whether the user may READ or WRITE every key in a range. The root role may do everything.
 
         Args:
-            range_end: as in requests; empty: the one key.
+            range_end: As in requests; empty for a single key.
         """
         if self.is_root(name):
             return True
@@ -118,10 +118,10 @@ class AuthStore:
         )
         return read, write
 
-    # ---- the switch
+    # ---- enabling and disabling
 
     def enable(self) -> None:
-        """Check requests from now on; needs a user root with the role root."""
+        """Enable auth. Requires a user named root that has the root role."""
         if self.enabled:
             return
         if ROOT not in self.users:
@@ -132,7 +132,7 @@ class AuthStore:
         self._note_switch()
 
     def disable(self) -> None:
-        """Check nothing any more; all tokens are void."""
+        """Disable auth and invalidate all tokens."""
         if not self.enabled:
             return
         self.enabled = False
@@ -141,11 +141,11 @@ class AuthStore:
         self._notice(CLEAR)
 
     def authenticate(self, name: str, revision: int, digest: bytes, index: int) -> None:
-        """Give out a token: the proposing member has checked the password at ``revision``.
+        """Issue a token. The proposing member has verified the password at ``revision``.
 
         Args:
-            digest: of the token's secret part; empty: the token is not kept by members.
-            index: of the entry; part of the token.
+            digest: The hash of the token's secret; empty if members do not store the token.
+            index: The entry's log index, which is part of the token.
         """
         if not self.enabled:
             raise rpc_errors.AUTH_NOT_ENABLED.with_traceback(None)
@@ -160,7 +160,7 @@ class AuthStore:
     # ---- users
 
     def add_user(self, name: str, password: bytes, *, no_password: bool) -> None:
-        """``password``: its hash; empty with ``no_password``."""
+        """Add a user. ``password`` is the hash, and is ignored if ``no_password`` is set."""
         if not name:
             raise rpc_errors.USER_EMPTY.with_traceback(None)
         if name in self.users:
@@ -169,7 +169,7 @@ class AuthStore:
         self._commit()
 
     def delete_user(self, name: str) -> None:
-        """The user's tokens are void. Root stays while requests are checked."""
+        """Delete a user and invalidate their tokens. Root cannot be deleted while auth is enabled."""
         if self.enabled and name == ROOT:
             raise rpc_errors.INVALID_AUTH_MANAGEMENT.with_traceback(None)
         self.user(name)
@@ -180,7 +180,7 @@ class AuthStore:
         self._notice(TokenEvent(name))
 
     def change_password(self, name: str, password: bytes) -> None:
-        """The user's tokens are void. A user without password keeps none."""
+        """Set the password hash, unless the user has ``no_password``, and invalidate the user's tokens."""
         user = self.user(name)
         if not user.no_password:
             user = msgspec.structs.replace(user, password=password)
@@ -189,7 +189,7 @@ class AuthStore:
         self._notice(TokenEvent(name))
 
     def grant_role(self, name: str, role: str) -> None:
-        """A role that the user has already is no error and no change. The role root need not exist."""
+        """Grant a role. This is idempotent. The root role need not exist."""
         user = self.user(name)
         if role != ROOT:
             self.role(role)
@@ -199,7 +199,7 @@ class AuthStore:
         self._commit()
 
     def revoke_role(self, name: str, role: str) -> None:
-        """Root keeps the role root while requests are checked."""
+        """Revoke a role. The root user cannot lose the root role while auth is enabled."""
         if self.enabled and name == ROOT and role == ROOT:
             raise rpc_errors.INVALID_AUTH_MANAGEMENT.with_traceback(None)
         user = self.user(name)
@@ -219,7 +219,7 @@ class AuthStore:
         self._commit()
 
     def delete_role(self, name: str) -> None:
-        """Users lose it. Root stays while requests are checked."""
+        """Delete a role and revoke it from all users. Root cannot be deleted while auth is enabled."""
         if self.enabled and name == ROOT:
             raise rpc_errors.INVALID_AUTH_MANAGEMENT.with_traceback(None)
         self.role(name)
@@ -232,7 +232,7 @@ class AuthStore:
         self._commit()
 
     def grant_permission(self, name: str, permission: Permission) -> None:
-        """A grant of the same range replaces the former one."""
+        """Grant a permission, replacing an existing one for the same range."""
         role = self.role(name)
         rest = [p for p in role.permissions if (p.key, p.range_end) != (permission.key, permission.range_end)]
         permissions = tuple(sorted((*rest, permission), key=lambda p: p.key))
@@ -240,7 +240,7 @@ class AuthStore:
         self._commit()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
-        """The range must be one that was granted, not a part of it."""
+        """Revoke a permission. The range must match a granted one exactly."""
         role = self.role(name)
         rest = tuple(p for p in role.permissions if (p.key, p.range_end) != (key, range_end))
         if len(rest) == len(role.permissions):
@@ -248,10 +248,10 @@ class AuthStore:
         self._put_role(Role(name, rest))
         self._commit()
 
-    # ---- what others keep
+    # ---- token events and persistence
 
     def take_notices(self) -> list[TokenEvent]:
-        """What happened to tokens since this was last asked, in order."""
+        """Return the token events since the last call, in order."""
         notices, self._notices = self._notices, []
         return notices
 
@@ -260,7 +260,7 @@ class AuthStore:
         return bool(self._notices)
 
     def rows(self) -> list[Row]:
-        """The whole state; equal states give equal rows."""
+        """Return the whole state as rows. Equal states produce equal rows."""
         rows: list[Row] = [
             (AUTH, _ENABLED, b"\1" if self.enabled else b"\0"),
             (AUTH, _REVISION, _NUMBER.pack(self.revision)),
@@ -270,9 +270,9 @@ class AuthStore:
         return rows
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
-        """By bucket, what takes a row of a stored state in; for a store that nothing has happened to.
+        """Return the row loader of each bucket. Use them only on a new store.
 
-        They raise ``Corruption`` for a row that cannot be decoded.
+        A loader raises ``Corruption`` if a row cannot be decoded.
         """
         return {bucket: partial(self._load, bucket) for bucket in (AUTH, ROLES, USERS)}
 
@@ -311,7 +311,7 @@ class AuthStore:
         self._note(AUTH, _REVISION, _NUMBER.pack(self.revision))
 
     def _notice(self, notice: TokenEvent) -> None:
-        if len(self._notices) >= _MAX_NOTICES:  # nobody takes them: void is always safe
+        if len(self._notices) >= _MAX_NOTICES:  # no consumer: invalidating all tokens is always safe
             self._notices = [CLEAR]
         self._notices.append(notice)
 

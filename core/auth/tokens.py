@@ -1,8 +1,8 @@
-"""Simple tokens: random letters, a point, and the index of the log entry that gave them out.
+"""Simple tokens: a random secret, a dot, and the index of the log entry that issued the token.
 
-Every member applies that entry, so every member knows every token. The log carries a digest of the letters,
-never the letters: who reads a log, a trace or a snapshot cannot log in with what is found there. A token
-lives for a while after its last use, by each member's own clock, and ends early with its user's password.
+Every member applies that entry, so every member knows every token. The log contains only a digest of the
+secret, so a log, trace or snapshot cannot be used to log in. A token expires a fixed time after its last use,
+by each member's own clock, or when its user's password changes.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ import msgspec
 
 __all__ = ["CLEAR", "LETTERS", "SimpleTokens", "TokenEvent", "digest_of", "split_token"]
 
-#: Letters of a token, drawn from A-Z and a-z.
+#: The length of a token's secret, in characters from A-Z and a-z.
 LETTERS = 16
 _DIGITS_MAX = 20
 
 
 class TokenEvent(msgspec.Struct, frozen=True, array_like=True):
-    """What happened to tokens: one was given out, all of a user are void, or (no name) all are."""
+    """A token was issued, a user's tokens were invalidated, or (with an empty name) all tokens were."""
 
     name: str
-    digest: bytes = b""  # empty: the user's tokens are void
+    digest: bytes = b""  # empty: invalidate the user's tokens
     index: int = 0
 
 
-#: All tokens are void.
+#: Invalidates all tokens.
 CLEAR = TokenEvent("")
 
 
 def digest_of(letters: str) -> bytes:
-    """What members keep of a token's letters. Not salted: the letters have 91 bits of chance."""
+    """Return the stored digest of a token's secret. It needs no salt: the secret has 91 bits of entropy."""
     return sha256(letters.encode()).digest()
 
 
 def split_token(token: str) -> tuple[str, int] | None:
-    """A token's letters and index; None: it is no simple token."""
+    """Return a token's secret and index, or None if it is not a simple token."""
     letters, point, digits = token.partition(".")
     if not point or not digits.isascii() or not digits.isdigit() or len(digits) > _DIGITS_MAX:
         return None
@@ -46,18 +46,18 @@ def split_token(token: str) -> tuple[str, int] | None:
 
 
 class SimpleTokens:
-    """The tokens that are alive. ``lifetime``: seconds since the last use. Times are monotonic seconds."""
+    """The valid tokens. ``lifetime`` is the TTL since the last use. Times are monotonic seconds."""
 
     def __init__(self, lifetime: float) -> None:
         self._lifetime = lifetime
-        self._tokens: dict[tuple[bytes, int], tuple[str, float]] = {}  # digest, index -> user, end
+        self._tokens: dict[tuple[bytes, int], tuple[str, float]] = {}  # digest, index -> user, expiry
         self._of_user: dict[str, dict[tuple[bytes, int], None]] = {}
 
     def __len__(self) -> int:
         return len(self._tokens)
 
     def take(self, notices: Iterable[TokenEvent], now: float) -> None:
-        """Learn what the log said."""
+        """Apply token events from the auth store."""
         for notice in notices:
             if not notice.name:
                 self._tokens.clear()
@@ -71,7 +71,7 @@ class SimpleTokens:
                 self._of_user.setdefault(notice.name, {})[key] = None
 
     def use(self, letters: str, index: int, now: float) -> str | None:
-        """The user of a token, whose life starts anew; None: there is no such token any more."""
+        """Return the token's user and reset its TTL, or return None if it is unknown or expired."""
         key = (digest_of(letters), index)
         found = self._tokens.get(key)
         if found is None:
@@ -84,7 +84,7 @@ class SimpleTokens:
         return name
 
     def sweep(self, now: float) -> None:
-        """Forget what has run out."""
+        """Remove expired tokens."""
         for key in [key for key, (_, end) in self._tokens.items() if end <= now]:
             self._drop(key)
 

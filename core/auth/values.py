@@ -1,6 +1,6 @@
-"""What the auth store keeps: users, roles, permissions; and who a request comes from.
+"""Auth value types: users, roles, permissions, and the identity of a caller.
 
-Stored users and roles are etcd's own messages (package authpb), so that its snapshots carry them unchanged.
+Users and roles are stored as etcd's messages (package authpb), so etcd snapshots carry them unchanged.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ __all__ = [
     "decode_role", "decode_user", "encode_role", "encode_user",
 ]  # fmt: skip
 
-#: The name of the user and of the role that may do everything.
+#: The name of the superuser and of its role.
 ROOT = "root"
 
 READ, WRITE, READWRITE = 0, 1, 2  # authpb.Permission.Type
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """Who asks, as the proposing member found out, and at which revision of the auth store."""
+    """The user that the proposing member authenticated, and the auth revision at that time."""
 
     name: str
-    revision: int  # 0: nobody was named
+    revision: int  # 0: anonymous
 
 
 #: A request without credentials.
@@ -32,15 +32,15 @@ NOBODY = Identity("", 0)
 
 
 class Permission(msgspec.Struct, frozen=True, array_like=True):
-    """One grant. ``range_end`` as in requests: empty, the one key; a zero byte, every key from ``key`` on."""
+    """One grant. ``range_end`` is empty for a single key, or a zero byte for all keys from ``key`` on."""
 
-    kind: int  # READ, WRITE or READWRITE; unknown kinds of newer versions give nothing
+    kind: int  # READ, WRITE or READWRITE; unknown kinds from newer versions grant nothing
     key: bytes
     range_end: bytes = b""
 
 
 class User(msgspec.Struct, frozen=True, array_like=True):
-    """A user. ``password`` is a bcrypt hash, empty for one who can only show a certificate."""
+    """A user. ``password`` is a bcrypt hash, or empty if the user can log in only with a certificate."""
 
     name: str
     password: bytes = b""
@@ -49,21 +49,21 @@ class User(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Role(msgspec.Struct, frozen=True, array_like=True):
-    """A role; permissions are sorted by key, equal keys in order of their grants."""
+    """A role. Permissions are sorted by key, then in grant order."""
 
     name: str
     permissions: tuple[Permission, ...] = ()
 
 
 def encode_user(user: User) -> bytes:
-    """The user as ``authpb.User``."""
+    """Serialize the user as ``authpb.User``."""
     message = authpb.User(name=user.name.encode(), password=user.password, roles=user.roles)
     message.options.no_password = user.no_password
     return message.SerializeToString(deterministic=True)
 
 
 def decode_user(data: bytes) -> User:
-    """The user in a serialised ``authpb.User``; raises ``ValueError``."""
+    """Decode a serialized ``authpb.User``. May raise ``ValueError``."""
     message = authpb.User.FromString(data)
     return User(
         message.name.decode(), message.password, tuple(sorted(message.roles)), message.options.no_password
@@ -71,7 +71,7 @@ def decode_user(data: bytes) -> User:
 
 
 def encode_role(role: Role) -> bytes:
-    """The role as ``authpb.Role``."""
+    """Serialize the role as ``authpb.Role``."""
     permissions = [
         authpb.Permission(permType=p.kind, key=p.key, range_end=p.range_end)  # type: ignore[arg-type]
         for p in role.permissions
@@ -82,7 +82,7 @@ def encode_role(role: Role) -> bytes:
 
 
 def decode_role(data: bytes) -> Role:
-    """The role in a serialised ``authpb.Role``; raises as ``decode_user``."""
+    """Decode a serialized ``authpb.Role``. Raises the same errors as ``decode_user``."""
     message = authpb.Role.FromString(data)
     permissions = tuple(Permission(int(p.permType), p.key, p.range_end) for p in message.keyPermission)
     return Role(message.name.decode(), permissions)

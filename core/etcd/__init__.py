@@ -1,1 +1,1 @@
-"""The files of an etcd, to move in and out."""
+"""etcd's file formats, for migration from and to etcd."""

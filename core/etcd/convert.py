@@ -1,7 +1,7 @@
-"""Between our state and etcd's database: a snapshot file from a machine, and a machine from such a file.
+"""Convert the replicated state to the contents of an etcd snapshot file.
 
-The machine may be in memory (``state_of``) or on disk (``state_in``, ``StoredKeys``): a snapshot is made from
-the rows of one commit, so that it is the state after one entry however long its reader takes.
+The state may be in memory (``state_of``) or on disk (``state_in``, ``StoredKeys``). A snapshot is built from
+the rows of one backend commit, so it reflects a single log index however slowly it is read.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = ["StoredKeys", "state_in", "state_of"]
 
 
 def state_of(machine: Machine) -> EtcdState:
-    """Everything but the keys, as it is now."""
+    """Return the current state, except for the keys."""
     members, removed = machine.members.dump()
     return EtcdState(
         applied_index=machine.applied_index,
@@ -56,7 +56,7 @@ def state_of(machine: Machine) -> EtcdState:
 
 def _auth_of(machine: Machine) -> StoredAuth:
     auth = machine.auth
-    untouched = auth.revision == 1 and not auth.enabled  # then etcd has not written the switch yet
+    untouched = auth.revision == 1 and not auth.enabled  # etcd has not written authEnabled yet
     return StoredAuth(
         enabled=None if untouched else auth.enabled,
         revision=auth.revision,
@@ -66,9 +66,9 @@ def _auth_of(machine: Machine) -> StoredAuth:
 
 
 def state_in(rows: Rows, meta: Meta) -> EtcdState:
-    """Everything but the keys, as it is in the rows of one commit."""
+    """Return the state in the rows of one commit, except for the keys."""
     machine = Machine()
-    apart = machine.custom.loaders() | machine.v2.loaders()  # their rows are handed on as they are
+    apart = machine.custom.loaders() | machine.v2.loaders()  # these rows are copied unchanged
     for bucket, load in machine.loaders().items():
         for key, value in rows.scan(bucket) if bucket not in apart else ():
             load(key, value)
@@ -82,15 +82,15 @@ def state_in(rows: Rows, meta: Meta) -> EtcdState:
 
 
 class StoredKeys:
-    """The entries of the bucket ``key`` from the rows of one commit; an ``etcd_schema.Entries``.
+    """The entries of the ``key`` bucket, read from the rows of one commit (a ``schema.Entries``).
 
-    Among the rows may be records that the compaction has superseded and nobody has removed yet. Which those
-    are is asked of the machine in memory, which may have gone on and compacted again; so the first pass
-    notes what it left out, and the others leave out the same.
+    The rows may include compacted records that have not been physically removed yet. The in-memory store
+    identifies them, but it may compact again in the meantime. The first pass therefore records what it
+    skipped, and later passes skip the same records.
 
     Args:
-        holds: whether the store still holds a record of a key: ``Store.holds``.
-        compacted_now: the compaction of the store that ``holds`` asks.
+        holds: returns whether the store still has a record (``Store.holds``).
+        compacted_now: returns the current compaction revision of that store.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class StoredKeys:
         self._compacted = compacted
         self._holds = holds
         self._compacted_now = compacted_now
-        self._left_out: array[int] | None = None  # mod_revision and sub of each, in order
+        self._left_out: array[int] | None = None  # mod_revision and sub of each skipped record, in order
 
     def __call__(self) -> Iterator[tuple[bytes, bytes]]:
         return self._first_pass() if self._left_out is None else self._later_pass(self._left_out)
@@ -120,7 +120,7 @@ class StoredKeys:
         self._left_out = left_out
 
     def _is_superseded(self, record: Record) -> bool:
-        """Not if a later compaction may be what has dropped it: then it stays, which does no harm."""
+        """Return False if a later compaction may have dropped the record; keeping it is harmless."""
         held = self._holds(record.key, record.mod_revision, record.sub)
         return not held and self._compacted_now() == self._compacted
 

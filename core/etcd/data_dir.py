@@ -1,10 +1,10 @@
-"""The files of a data directory as etcd's own ``snapshot restore`` makes them: either program starts on it.
+"""Build a data directory in the format of etcd's ``snapshot restore``. Both etcd and Tercet can start on it.
 
-Three things belong together. The database is that of the snapshot, with nobody in it: the new members are
-in the log, which begins with one entry for each of them, all committed in term 1; and in a small file beside
-the database, where etcd looks for them first, as the nodes of its API 2 store after these entries.
+The directory has three parts. The database is the snapshot's, without members. The WAL starts with one entry
+per new member, all committed in term 1. A small ``.snap`` file, where etcd looks for members first, holds the
+v2 store after these entries.
 
-``core.etcd_wal`` tells how a log looks, and reads it.
+``core.etcd.wal`` describes and reads the WAL format.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ __all__ = [
     "store_name",
 ]
 
-#: Of the entries that add the members.
+#: The term of the entries that add the members.
 TERM: Final = 1
-#: The first file of a log: its number, and the first entry in it.
+#: The name of the first WAL segment: its sequence number and its first index.
 LOG_NAME: Final = f"{0:016x}-{0:016x}.wal"
 
 _METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5
@@ -54,12 +54,13 @@ _NO_TIME = "0001-01-01T00:00:00Z"
 
 
 def restored_buckets(source: Import, members: int, bump: int = 0) -> list[tuple[bytes, Entries]]:
-    """The snapshot's buckets, without its members, and applied up to the entry of the last new one.
+    """Return the snapshot's buckets without members, with the applied index at the last new member's entry.
 
-    The store of API 2 is left out: it belongs into ``store_file``.
+    The v2 store is omitted, because it belongs in ``store_file``.
 
-    ``bump``: so many revisions are skipped, and all before count as compacted, for clients that have seen
-    revisions which the snapshot does not have. As etcdutl does it: a deletion of no key at the last of them.
+    ``bump`` skips that many revisions and marks all earlier ones as compacted, for clients that have seen
+    revisions newer than the snapshot. Like etcdutl, it writes an empty tombstone at the last skipped
+    revision.
     """
     found: list[tuple[bytes, Entries]] = []
     skipped = encode_place(source.last_revision() + bump, 0) if bump else b""
@@ -101,12 +102,12 @@ def _all_of(bucket: Bucket) -> Entries:
 
 
 def log_file(member_id: int, cluster_id: int, members: Sequence[MemberView]) -> bytes:
-    """The log of one member.
+    """Return the WAL segment of one member.
 
     Args:
-        member_id: Whose it is.
-        cluster_id: Of the new cluster.
-        members: Everybody in it, by ascending id.
+        member_id: the member that owns the WAL.
+        cluster_id: the ID of the new cluster.
+        members: all members, by ascending ID.
     """
     last = len(members)
     log = _Log()
@@ -124,10 +125,10 @@ def log_file(member_id: int, cluster_id: int, members: Sequence[MemberView]) -> 
 def log_of_another_cluster(
     files: Iterable[tuple[str, bytes]], cluster_id: int
 ) -> Iterator[tuple[str, bytes]]:
-    """The files of a log, with names, as if all had happened in another cluster.
+    """Yield the name and content of each WAL segment with the cluster ID replaced.
 
     Raises:
-        Corruption: a record is damaged.
+        Corruption: a record is corrupt.
     """
     total = 0
     for name, found in groupby(records(files), key=itemgetter(0)):
@@ -142,12 +143,14 @@ def log_of_another_cluster(
 
 
 def store_name(members: int) -> str:
-    """The name of the file beside the database."""
+    """Return the name of the ``.snap`` file."""
     return f"{TERM:016x}-{members:016x}.snap"
 
 
 def store_file(members: Sequence[MemberView], v2: V2Store | None = None) -> bytes:
-    """What is in it: ``members`` as in ``log_file``, and the keys, users and roles of API 2."""
+    """Return the content of the ``.snap`` file: ``members`` as in ``log_file``, and the v2 keys, users and
+    roles.
+    """
     voters = [member.id for member in members if not member.is_learner]
     learners = [member.id for member in members if member.is_learner]
     metadata = _message({1: _message({1: voters, 2: learners}), 2: len(members), 3: TERM})
@@ -163,7 +166,7 @@ def _context(member: MemberView) -> bytes:
 
 
 def _store(members: Sequence[MemberView], v2: V2Store) -> dict[str, Any]:
-    """The API 2 store once the members have been added to it, one change each."""
+    """Return the v2 store after adding the members, one change each."""
     nodes = {}
     for index, member in enumerate(members, 1):
         path = f"/0/members/{member.id:x}"
@@ -177,7 +180,7 @@ def _store(members: Sequence[MemberView], v2: V2Store) -> dict[str, Any]:
 
 
 def _branch(tree: Tree, top: str, above: str) -> dict[str, Any]:
-    """A node and all below it; ``above`` is what their paths have before ours."""
+    """Convert the subtree at ``top``, prefixing each path with ``above``."""
     found: dict[str, dict[str, Any]] = {}
     for path in (top, *tree.below(top)):
         node = tree.nodes[path]
@@ -197,7 +200,7 @@ def _attributes(member: MemberView) -> str:
 
 
 def _node(path: str, index: int, children: dict[str, Any] | None, value: str = "") -> dict[str, Any]:
-    """A node that was made at ``index``; one without children is a leaf."""
+    """Return a node created at ``index``; it is a leaf if ``children`` is None."""
     return {
         "Path": path, "CreatedIndex": index, "ModifiedIndex": index, "ExpireTime": _NO_TIME, "Value": value,
         "Children": children,
@@ -205,9 +208,9 @@ def _node(path: str, index: int, children: dict[str, Any] | None, value: str = "
 
 
 class _Log:
-    """A file of a log in the making: frames of records, each with the checksum over all data so far.
+    """Builds a WAL segment: framed records, each with a running checksum over all data so far.
 
-    ``total``: the checksum at the end of the file before it.
+    ``total`` is the checksum at the end of the previous segment.
     """
 
     def __init__(self, total: int = 0) -> None:
@@ -230,7 +233,7 @@ class _Log:
 
 
 def _message(fields: dict[int, int | bytes | list[int]]) -> bytes:
-    """A protobuf message with all its fields, also those that are zero, as etcd's own encoder writes it."""
+    """Encode a protobuf message including its zero-valued fields, as etcd's encoder does."""
     parts = []
     for number, value in fields.items():
         if isinstance(value, bytes):

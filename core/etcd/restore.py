@@ -1,9 +1,8 @@
-"""The rows of a member's state, from an etcd database: a snapshot, or what an etcd has left behind.
+"""Convert an etcd database (a snapshot or the backend of a stopped etcd) to backend rows.
 
-Keys, leases, alarms, users and the cluster's version are those of the database. The members are the caller's:
-a restored cluster has new ones, by the flags that it is started with, as in etcd. The rows are the state
-after a certain entry, and the log that goes with them begins behind it, so that a member that joins later
-gets the state and not those entries.
+Keys, leases, alarms, users and the cluster version come from the database. The caller supplies the members:
+as in etcd, a restored cluster takes new members from its flags. The rows represent the state after a given
+entry and the log starts after that entry, so a member that joins later receives a snapshot.
 """
 
 from __future__ import annotations
@@ -40,17 +39,17 @@ Change: TypeAlias = tuple[str, bytes, "bytes | None"]
 
 
 class RestoreJob:
-    """One database on its way into a data directory.
+    """Restores one database into a data directory.
 
     Args:
         source: the database.
-        members: everybody in the cluster.
-        index: the entry after which the state is this one.
-        term: of that entry.
-        v2: the store of API 2; None: an empty one.
+        members: all members of the cluster.
+        index: the index of the last entry that the state includes.
+        term: the term of that entry.
+        v2: the v2 store; None for an empty one.
 
     Raises:
-        DamagedDatabase: here and in ``changes``, when the snapshot is not what it should be.
+        DamagedDatabase: the snapshot is invalid. ``changes`` may raise it too.
     """
 
     def __init__(
@@ -71,7 +70,7 @@ class RestoreJob:
         self.revision = 1  # known after ``changes``
 
     def changes(self) -> Iterator[Change]:
-        """All rows; the one that makes them valid comes last."""
+        """Yield all rows. The meta row, which makes them valid, comes last."""
         for (bucket, key), value in self._machine.take_changes().items():
             if value is not None:  # a new backend has nothing to delete, and rejects the v2 root's empty key
                 yield bucket, key, value
@@ -92,7 +91,7 @@ class RestoreJob:
 
 
 def _machine_of(state: EtcdState, members: Sequence[MemberView]) -> Machine:
-    """A machine without keys that has the rest of the state, as if it had been asked for it."""
+    """Build a state machine with everything except the keys, by applying equivalent requests."""
     machine = Machine()
     machine.apply_version.adopt(state.apply_version, "the snapshot")
     asked = [(_addition(member), EntryKind.CONF_CHANGE) for member in members]
@@ -101,7 +100,7 @@ def _machine_of(state: EtcdState, members: Sequence[MemberView]) -> Machine:
     for data, kind in asked:
         outcome = machine.apply(Entry(1, machine.applied_index + 1, data, kind))
         if outcome.error is not None:
-            raise DamagedDatabase(f"the snapshot holds what cannot be: {outcome.error.message}")
+            raise DamagedDatabase(f"the snapshot contains invalid state: {outcome.error.message}")
     loaders = machine.auth.loaders()
     for bucket, key, value in _auth_rows(state):
         loaders[bucket](key, value)
@@ -111,7 +110,7 @@ def _machine_of(state: EtcdState, members: Sequence[MemberView]) -> Machine:
 
 
 def _addition(member: MemberView) -> bytes:
-    """The entry that adds a member."""
+    """Return the data of the entry that adds a member."""
     header = encode_command(Command.MEMBER_ADD, 0, 0, b"")
     change = conf_change(MemberCommand.ADD, member.message().SerializeToString(), header)
     return encode_conf_change(change)

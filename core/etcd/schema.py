@@ -1,13 +1,14 @@
-"""Where etcd keeps what in its database: our state as entries of etcd's buckets, and back.
+"""etcd's database schema: encode the state as entries of etcd's buckets, and decode it.
 
-Ten buckets in the root: ``key`` (every revision of every key), ``lease``, ``alarm``, ``members``,
-``members_removed``, ``cluster`` (its version), ``auth``, ``authUsers``, ``authRoles`` and ``meta``
-(applied index and compaction). The forms are those of etcd 3.4, which later versions read. Tercet adds
-one for its version numbers and, when they have content, ``tercetMachines`` (user state machines) and
-``tercetV2`` (the v2 store). etcd ignores all three.
+There are 10 root buckets: ``key`` (every revision of every key), ``lease``, ``alarm``, ``members``,
+``members_removed``, ``cluster`` (the cluster version), ``auth``, ``authUsers``, ``authRoles`` and ``meta``
+(applied index and compaction). The encodings are those of etcd 3.4, which later versions can read. Tercet
+adds one bucket for its version numbers and, if they are not empty, ``tercetMachines`` (user state machines)
+and ``tercetV2`` (the v2 store). etcd ignores all three.
 
-The name of an entry of ``key`` is its revision: main and sub in eight bytes each, big-endian, joined by
-``_``, and a ``t`` after a deletion. Its value is a ``mvccpb.KeyValue``, of a deletion the key alone.
+An entry of ``key`` is named by its revision: main and sub revision, 8 bytes each, big-endian, joined by
+``_``, plus a ``t`` for a tombstone. Its value is a ``mvccpb.KeyValue``, which for a tombstone has only the
+key.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ __all__ = [
     "read_versions",
 ]
 
-#: All buckets of the root, in order.
+#: All root buckets, in order.
 BUCKETS = (
     b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"key", b"lease", b"members",
     b"members_removed", b"meta",
@@ -58,13 +59,13 @@ BUCKETS = (
 VERSIONS = b"tercet:"
 _VERSIONS = re.compile(rb"tercet:format=(\d{1,9})(?::apply=(\d{1,9})$)?")
 
-#: What users' own machines hold (``custom.machines.saved_rows``); only there when they hold something.
+#: The rows of user state machines (``statemachine.registry.saved_rows``); omitted if empty.
 MACHINES = b"tercetMachines"
 
-#: The store of API 2 (``v2.saved``); etcd's own snapshots have none. Only there when it holds something.
+#: The v2 store (``v2.snapshot``); omitted if empty. etcd's own snapshots never include it.
 V2_STORE = b"tercetV2"
 
-#: The entries of one bucket by ascending key; asked twice, and both times the same.
+#: Yields one bucket's entries by ascending key. Called twice; both calls must yield the same entries.
 Entries: TypeAlias = Callable[[], Iterable[tuple[bytes, bytes]]]
 
 _PLACE = Layout(">qcq")
@@ -73,7 +74,7 @@ _SIGNED = Layout(">q")
 
 
 class StoredLease(msgspec.Struct, frozen=True, array_like=True):
-    """A lease; which keys hang on it is said by the keys."""
+    """A lease. Attachments are stored with the keys."""
 
     id: int
     ttl: int  # seconds, as granted
@@ -81,7 +82,7 @@ class StoredLease(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredMember(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A member, in JSON as etcd writes it."""
+    """A member, in etcd's JSON encoding."""
 
     id: int
     peer_urls: tuple[str, ...] | None = msgspec.field(name="peerURLs", default=())
@@ -91,48 +92,48 @@ class StoredMember(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class StoredAuth(msgspec.Struct, frozen=True):
-    """Users and roles; serialised ``authpb.User`` and ``authpb.Role`` by name."""
+    """Users and roles, as serialized ``authpb.User`` and ``authpb.Role`` by name."""
 
-    enabled: bool | None = None  # None: was never switched
+    enabled: bool | None = None  # None: never enabled or disabled
     revision: int = 1
     users: Mapping[bytes, bytes] = {}
     roles: Mapping[bytes, bytes] = {}
 
 
 class EtcdState(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a snapshot holds besides the keys."""
+    """The content of a snapshot, except for the keys."""
 
     applied_index: int = 0
     compacted: int = -1  # -1: never
     cluster_version: str = ""  # "": not yet decided
-    downgrade: str = ""  # "": none is under way
+    downgrade: str = ""  # "": no downgrade in progress
     apply_version: int = INITIAL
     leases: Sequence[StoredLease] = ()
     alarms: Sequence[tuple[int, int]] = ()  # member and kind, ascending
     members: Sequence[StoredMember] = ()
-    removed: Sequence[int] = ()  # ids of members that were removed
+    removed: Sequence[int] = ()  # IDs of removed members
     auth: StoredAuth = StoredAuth()
-    machines: Entries | None = None  # of the bucket ``MACHINES``; None: there is none
-    v2: Entries | None = None  # of the bucket ``V2_STORE``; None: there is none
+    machines: Entries | None = None  # the ``MACHINES`` bucket; None if absent
+    v2: Entries | None = None  # the ``V2_STORE`` bucket; None if absent
 
 
 # ---- keys
 
 
 def encode_place(revision: int, sub: int) -> bytes:
-    """The name of a record: 17 bytes. A deletion's has a ``t`` after it."""
+    """Encode a revision as a 17-byte key. The caller appends ``t`` for a tombstone."""
     return _PLACE.pack(revision, b"_", sub)
 
 
 def key_entries(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
-    """Records in order of revision, with their wire forms, as entries of the bucket ``key``."""
+    """Convert records with encoded values, in revision order, to entries of the ``key`` bucket."""
     for record in records:
         assert record.data is not None, record
         yield key_entry(record, record.data)
 
 
 def key_entry(record: Record, data: bytes) -> tuple[bytes, bytes]:
-    """A record and its wire form as an entry of the bucket ``key``."""
+    """Convert a record and its encoded value to an entry of the ``key`` bucket."""
     place = _PLACE.pack(record.mod_revision, b"_", record.sub)
     if record.version:
         return place, data
@@ -140,13 +141,13 @@ def key_entry(record: Record, data: bytes) -> tuple[bytes, bytes]:
 
 
 def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.KeyValue]:
-    """An entry of the bucket ``key``: revision, sub revision, whether it is a deletion, and the content.
+    """Decode an entry of the ``key`` bucket into revision, sub revision, tombstone flag and content.
 
     Raises:
-        DamagedDatabase: It is not one.
+        DamagedDatabase: the entry is invalid.
     """
     if len(name) not in (17, 18) or name[8:9] != b"_" or (len(name) == 18 and name[17:] != b"t"):
-        raise DamagedDatabase(f"{name[:32].hex()} is not the name of a revision")
+        raise DamagedDatabase(f"{name[:32].hex()} is not a valid revision key")
     revision, _, sub = _PLACE.unpack_from(name)
     try:
         content = kv_pb2.KeyValue.FromString(value)
@@ -158,7 +159,7 @@ def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.Key
         sound &= content.mod_revision == revision and 1 <= content.create_revision <= revision
         sound &= content.version >= 1
     if not sound:
-        raise DamagedDatabase(f"the record {revision}_{sub} contradicts itself")
+        raise DamagedDatabase(f"the record {revision}_{sub} is inconsistent")
     return revision, sub, deleted, content
 
 
@@ -166,7 +167,7 @@ def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.Key
 
 
 def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]:
-    """All buckets by name, for ``etcd_snapshot.Export``."""
+    """Return all buckets, sorted by name, for ``snapshot.Export``."""
     auth = state.auth
     auth_entries = [(b"authRevision", _NUMBER.pack(auth.revision))]
     if auth.enabled is not None:
@@ -223,15 +224,15 @@ def read_versions(bucket_names: Iterable[bytes]) -> int:
 
 
 def decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> EtcdState:
-    """Read what ``encode_state`` or an etcd wrote; ``key`` is not looked at, missing buckets are empty.
+    """Decode the buckets that ``encode_state`` or etcd wrote, except ``key``. Missing buckets count as empty.
 
     Raises:
-        DamagedDatabase: An entry cannot be what its bucket says.
+        DamagedDatabase: an entry is invalid for its bucket.
     """
     try:
         return _decode_state(buckets)
     except (DecodeError, msgspec.MsgspecError, ValueError, IndexError) as error:
-        raise DamagedDatabase(f"the snapshot has an entry that is not etcd's: {error}") from error
+        raise DamagedDatabase(f"the snapshot has an invalid entry: {error}") from error
 
 
 def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> EtcdState:
@@ -269,7 +270,7 @@ def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etc
 def _decode_lease(key: bytes, value: bytes) -> StoredLease:
     lease = stored_pb2.Lease.FromString(value)
     if key != _SIGNED.pack(lease.ID) or lease.TTL < 0 or lease.remaining_TTL < 0:
-        raise ValueError(f"the lease {key[:32].hex()} contradicts itself")
+        raise ValueError(f"the lease {key[:32].hex()} is inconsistent")
     return StoredLease(lease.ID, lease.TTL, min(lease.remaining_TTL, lease.TTL))
 
 
@@ -277,7 +278,7 @@ def _number(value: bytes | None) -> int:
     if value is None:
         return 0
     if len(value) != _NUMBER.size:
-        raise ValueError(f"a number of {len(value)} bytes")
+        raise ValueError(f"invalid number length: {len(value)} bytes")
     number: int = _NUMBER.unpack(value)[0]
     return number
 
@@ -286,6 +287,6 @@ def _revision(value: bytes | None) -> int:
     if value is None:
         return -1
     if len(value) != _PLACE.size:
-        raise ValueError(f"a revision of {len(value)} bytes")
+        raise ValueError(f"invalid revision length: {len(value)} bytes")
     revision: int = _PLACE.unpack(value)[0]
     return revision

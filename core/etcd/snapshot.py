@@ -1,8 +1,8 @@
-"""etcd's snapshot file: its database as one stream, and SHA-256 over it at the end.
+"""etcd's snapshot file: the bbolt database followed by its SHA-256.
 
-``Export`` makes the stream from buckets whose entries can be read twice (the source must be a view that does
-not change meanwhile); both passes are generators, so that whoever drives them decides how much is done at a
-time. ``Import`` reads such a file, ours or etcd's.
+``Export`` streams such a file in two passes over the buckets, so the source must be an immutable view. Both
+passes are generators, which lets the caller control how much work is done at a time. ``Import`` reads a file
+written by Tercet or by etcd.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ __all__ = ["HASH_BYTES", "DatabaseHash", "Export", "Import", "SnapshotStatus", "
 
 #: Length of the hash that follows the database.
 HASH_BYTES: Final = 32
-_SECTOR = 512  # a database is a multiple of it, so what is left over tells whether there is a hash
+_SECTOR = 512  # a database is a multiple of this size, so a remainder indicates a hash
 _ENTRIES_PER_STEP = 1000
 
 
 class Export:
-    """One snapshot to be sent.
+    """Streams one snapshot.
 
     Args:
-        buckets: by ascending name (``etcd_schema.encode_state``).
+        buckets: sorted by name (``schema.encode_state``).
     """
 
     def __init__(self, buckets: Sequence[tuple[bytes, Entries]]) -> None:
@@ -52,7 +52,7 @@ class Export:
         self._plan: Meta | None = None
 
     def measure(self) -> Iterator[None]:
-        """First pass; every step looks at a bounded number of entries. Must be run to its end."""
+        """Run the first pass, a bounded number of entries per step. The caller must exhaust the generator."""
         writer = DatabaseWriter(None)
         for _ in self._feed(writer):
             yield
@@ -60,16 +60,16 @@ class Export:
 
     @property
     def size(self) -> int:
-        """Of the database in bytes, without the hash; known after ``measure``."""
+        """The database size in bytes, without the hash; available after ``measure``."""
         assert self._plan is not None, "measure first"
         return self._plan.page_count * self._plan.page_bytes
 
     def chunks(self, chunk_bytes: int) -> Iterator[bytes]:
-        """Second pass: the database in pieces of ``chunk_bytes``, the last one maybe shorter, and then its
-        hash as a piece of its own.
+        """Run the second pass: yield the database in chunks of up to ``chunk_bytes``, then the hash
+        separately.
 
         Raises:
-            DamagedDatabase: the entries were not those that had been measured.
+            DamagedDatabase: the entries differ from those of the first pass.
         """
         assert self._plan is not None, "measure first"
         writer = DatabaseWriter(self._plan)
@@ -86,7 +86,9 @@ class Export:
         yield digest.digest()
 
     def _feed(self, writer: DatabaseWriter, flush_bytes: int = 0) -> Iterator[bool]:
-        """Give the writer every entry; stop after a number of them, or when enough bytes wait."""
+        """Add all entries to the writer, yielding after a number of entries or when enough bytes are
+        pending.
+        """
         seen = 0
         for name, entries in self._buckets:
             bucket = writer.bucket(name)
@@ -99,14 +101,14 @@ class Export:
 
 
 class Import:
-    """An etcd database that is being read.
+    """Reads an etcd database.
 
     Args:
-        read: gives the file's bytes by position.
-        size: of the file.
+        read: returns the file's bytes at an offset.
+        size: the file size in bytes.
 
     Raises:
-        DamagedDatabase: here and in every method, when the file is not what it should be.
+        DamagedDatabase: the file is invalid. Every method may raise this too.
         UnsupportedFormat, CannotApply: this build does not support the file's format or apply version.
     """
 
@@ -116,37 +118,37 @@ class Import:
         check_supported(read_versions(self._buckets), "the snapshot")
 
     def buckets(self) -> Iterator[tuple[bytes, Bucket]]:
-        """All buckets by name, as they are."""
+        """Yield all raw buckets with their names."""
         yield from self._buckets.items()
 
     def state(self) -> EtcdState:
-        """Everything but the keys."""
+        """Return the state, except for the keys."""
         buckets = self._buckets.items()
         return decode_state({name: bucket.items() for name, bucket in buckets if name != b"key"})
 
     def machines(self) -> Iterator[tuple[bytes, bytes]]:
-        """The entries of users' own machines."""
+        """Yield the entries of user state machines."""
         bucket = self._buckets.get(MACHINES)
         yield from bucket.items() if bucket is not None else ()
 
     def v2_store(self) -> V2Store | None:
-        """The store of API 2; None when the snapshot has none, as etcd's. May raise ``Corruption``, too."""
+        """Return the v2 store, or None if there is none, as in etcd's snapshots. May raise ``Corruption``."""
         bucket = self._buckets.get(V2_STORE)
         return restored_store(bucket.items()) if bucket is not None else None
 
     def last_revision(self) -> int:
-        """The newest revision; 1 when there is no key."""
+        """Return the latest revision; 1 if there are no keys."""
         bucket = self._buckets.get(b"key")
         names = (name for name, _ in bucket.items()) if bucket is not None else ()
         last = max(names, default=b"")
         return int.from_bytes(last[:8], "big") or 1
 
     def records(self) -> Iterator[Record]:
-        """Every record in order of revision; one at a time, so memory does not depend on their number."""
+        """Yield all records in revision order, in constant memory."""
         bucket = self._buckets.get(b"key")
         for name, value in bucket.items() if bucket is not None else ():
             if not value:
-                continue  # a revision that was skipped over (``directory.restored_buckets``)
+                continue  # a revision bump (``data_dir.restored_buckets``)
             revision, sub, deleted, content = decode_record(name, value)
             if deleted:
                 yield make_tombstone(content.key, revision, sub)
@@ -158,19 +160,19 @@ class Import:
 
 
 class SnapshotStatus:
-    """What ``snapshot status`` tells about a file."""
+    """The result of ``snapshot status``."""
 
     __slots__ = ("hash", "revision", "total_key", "total_size")
 
     def __init__(self, hash_: int, revision: int, total_key: int, total_size: int) -> None:
         self.hash = hash_  # CRC-32C over everything
-        self.revision = revision  # the newest; 0 when there is no key
+        self.revision = revision  # the latest; 0 if there are no keys
         self.total_key = total_key  # entries of all buckets
-        self.total_size = total_size  # of the database in bytes
+        self.total_size = total_size  # database size in bytes
 
 
 def snapshot_status(read: Read, size: int) -> SnapshotStatus:
-    """Look through a whole file as etcd does; raises ``DamagedDatabase``."""
+    """Scan a whole file as etcd does. Raises ``DamagedDatabase``."""
     database = Database(read, size)
     total = keys = revision = 0
     for name, bucket in database.buckets():
@@ -184,15 +186,17 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
 
 
 class DatabaseHash:
-    """The number that etcd's ``Hash`` gives for a database of these buckets: CRC-32C over the buckets'
-    names and all entries, except for the applied index and Tercet's version numbers."""
+    """Computes the result of etcd's ``Hash`` RPC for these buckets.
+
+    It is the CRC-32C over the bucket names and all entries, except the applied index and Tercet's versions.
+    """
 
     def __init__(self, buckets: Sequence[tuple[bytes, Entries]]) -> None:
         self._buckets = [bucket for bucket in buckets if not bucket[0].startswith(VERSIONS)]
-        self.value = 0  # known once ``compute`` is at its end
+        self.value = 0  # valid once ``compute`` is exhausted
 
     def compute(self) -> Iterator[None]:
-        """Every step looks at a bounded number of entries."""
+        """Compute the hash, a bounded number of entries per step."""
         total = seen = 0
         for name, entries in self._buckets:
             total = google_crc32c.extend(total, name)
@@ -206,5 +210,5 @@ class DatabaseHash:
 
 
 def has_hash(size: int) -> bool:
-    """Whether a file of that size ends in a hash, as etcd decides it."""
+    """Return whether a file of this size ends in a hash, by etcd's rule."""
     return size % _SECTOR == HASH_BYTES

@@ -1,8 +1,8 @@
-"""The keys of API 2 in what an etcd has left behind: a file with the whole store, and the log since then.
+"""Recover the v2 store from an etcd data directory: the last ``.snap`` file plus the log after it.
 
-etcd keeps this store in memory. Now and then it writes all of it as JSON into ``snap/TERM-INDEX.snap``; what
-came after that is in the log alone. Its tree holds the members below ``/0``, who are told of elsewhere, the
-keys below ``/1``, and users and roles below ``/2``.
+etcd holds this store in memory and periodically writes it as JSON to ``snap/TERM-INDEX.snap``; later changes
+exist only in the log. The tree has the members under ``/0`` (handled elsewhere), the keys under ``/1``, and
+users and roles under ``/2``.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _USERS: Final = "/2"
 
 
 class _Node(msgspec.Struct):
-    """A node as etcd writes it; one without ``Children`` is a file."""
+    """A node in etcd's encoding; a node without ``Children`` is a file."""
 
     Path: str
     CreatedIndex: int = 0
@@ -46,15 +46,15 @@ class _Store(msgspec.Struct):
 
 
 def read_store(data: bytes) -> tuple[int, V2Store]:
-    """Read a ``.snap`` file: the entry up to which it goes, and the store.
+    """Read a ``.snap`` file; return its last log index and the store.
 
     Raises:
-        Corruption: it is damaged.
+        Corruption: the file is corrupt.
     """
     try:
         file = stored.SnapFile.FromString(data)
         if google_crc32c.value(file.data) != file.crc:
-            raise Corruption("the checksum of etcd's snapshot does not fit")
+            raise Corruption("checksum mismatch in etcd's snapshot")
         snapshot = stored.SnapData.FromString(file.data)
         found = msgspec.json.decode(snapshot.data, type=_Store)
     except (DecodeError, msgspec.MsgspecError) as problem:
@@ -71,7 +71,7 @@ def read_store(data: bytes) -> tuple[int, V2Store]:
 
 
 def _below(top: _Node, cut: int) -> Iterator[Node]:
-    """The nodes of a part of the tree, without the first ``cut`` letters of their paths."""
+    """Yield the nodes of a subtree, with the first ``cut`` characters removed from their paths."""
     waiting = [top]
     while waiting:
         node = waiting.pop()
@@ -86,7 +86,7 @@ def _below(top: _Node, cut: int) -> Iterator[Node]:
 
 
 def apply_v2(store: V2Store, data: bytes) -> None:
-    """Let a store follow an entry of etcd's log; those of API 3 do nothing."""
+    """Apply an entry of etcd's log to the store. v3 entries are ignored."""
     request = _request(data)
     if request is None:
         return
@@ -97,21 +97,21 @@ def apply_v2(store: V2Store, data: bytes) -> None:
         return
     write = _write(request)
     if write is None:
-        store.count(request.method == "PUT")  # what a member says of itself
+        store.count(request.method == "PUT")  # a member publishes its attributes
         return
-    with suppress(V2Error):  # it was refused then, too
+    with suppress(V2Error):  # etcd rejected it too
         store.write(msgspec.msgpack.encode(write))
 
 
 def v2_command(data: bytes) -> bytes:
-    """An entry of etcd's log that our own store will follow; empty when there is nothing to do."""
+    """Convert a v2 entry of etcd's log to a Tercet command; return b"" if it has no effect."""
     request = _request(data)
     write = _write(request) if request is not None else None
     return b"" if write is None else encode_command(Command.V2_WRITE, 0, 0, msgspec.msgpack.encode(write))
 
 
 def _request(data: bytes) -> stored.V2Request | None:
-    """The request in an entry; None: it is none of API 2."""
+    """Decode the v2 request in an entry; return None for any other entry."""
     try:
         request = stored.V2Request.FromString(data)
     except DecodeError:
@@ -120,7 +120,7 @@ def _request(data: bytes) -> stored.V2Request | None:
 
 
 def _write(request: stored.V2Request) -> Write | None:
-    """The same request of ours; None: it is not about keys or users."""
+    """Convert a v2 request to a ``Write``; return None unless it concerns keys or users."""
     if request.method == "SYNC":
         return None
     path = request.path.rstrip("/")

@@ -1,12 +1,12 @@
-"""etcd's write-ahead log, for a member that goes on where an etcd has stopped.
+"""Read etcd's write-ahead log, so that a member can take over an etcd data directory.
 
-A file is a row of frames: a length of eight bytes (its top byte tells the padding to a multiple of eight),
-then a protobuf record: a type, a checksum, data. The checksum is CRC-32C over the data of all records since
-the last of type ``crc``, which carries the sum over from file to file. Zeros end the log.
+A segment is a sequence of frames: an 8-byte length, whose top byte encodes the padding to a multiple of 8,
+then a protobuf record with type, checksum and data. The checksum is the CRC-32C over the data of all records
+since the last ``crc`` record, which carries the checksum from one segment to the next. Zeros end the log.
 
-``read_log`` gives who the member is, its hard state, and the entries there are; ``convert`` turns those that
-the database does not cover yet into entries of ours. Requests are protobuf in both, so they move over as they
-are; what an administrator does with users cannot be converted and must have been applied.
+``read_log`` returns the member's identity, hard state and entries. ``convert`` translates the entries that
+the database does not include yet. Both systems encode requests as protobuf, so they are copied unchanged.
+Auth administration requests cannot be converted and must already be applied.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _COMMANDS = {
     "alarm": Command.ALARM,
     "lease_checkpoint": Command.LEASE_CHECKPOINT,
 }
-#: Said again by every member that starts, read only, or gone with the process.
+#: Requests that are repeated at every start, are read-only, or have no persistent effect.
 _WITHOUT_EFFECT = (
     "range", "cluster_version", "member_attributes", "authenticate", "auth_user_get", "auth_user_list",
     "auth_role_list", "auth_role_get",
@@ -64,17 +64,17 @@ _WITHOUT_EFFECT = (
 
 
 class _ChangedMember(StoredMember, frozen=True, kw_only=True, omit_defaults=True):
-    """A member in a change of the members."""
+    """The member in a configuration change."""
 
     promoted: bool = msgspec.field(name="isPromote", default=False)
 
 
 class MigrationError(Rejected):
-    """The directory of an etcd cannot be taken over; nothing in it was changed."""
+    """An etcd data directory cannot be migrated; it is unchanged."""
 
 
 class EtcdLog(msgspec.Struct):
-    """What a log holds. Indices without a gap, but the first may be any."""
+    """The content of a WAL. Entry indexes are contiguous and may start anywhere."""
 
     member_id: int = 0
     cluster_id: int = 0
@@ -83,21 +83,21 @@ class EtcdLog(msgspec.Struct):
     snapshots: dict[int, int] = {}  # index -> term
 
     def term_at(self, index: int) -> int | None:
-        """The term of an entry; None when it is not known."""
+        """Return the term of an entry, or None if it is unknown."""
         entry = self.entries.get(index)
         return entry.term if entry is not None else self.snapshots.get(index)
 
 
 def is_etcd_log(head: bytes) -> bool:
-    """Whether a file that begins so is etcd's: its first record is a checksum."""
+    """Return whether a file that starts with ``head`` is an etcd WAL, whose first record is a checksum."""
     return head[8:11] == b"\x08\x04\x10"
 
 
 def read_log(files: Iterable[tuple[str, bytes]]) -> EtcdLog:
-    """Read a log from its files in order, each with its name.
+    """Read a WAL from its (name, content) segments in order.
 
     Raises:
-        Corruption: a record is damaged.
+        Corruption: a record is corrupt.
     """
     log = EtcdLog(entries={}, snapshots={})
     for _, record in records(files):
@@ -106,9 +106,10 @@ def read_log(files: Iterable[tuple[str, bytes]]) -> EtcdLog:
 
 
 def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.WalRecord]]:
-    """All records, each with the name of its file, but for those that only carry the checksum on.
+    """Yield each record with its segment name, skipping ``crc`` records.
 
-    Raises ``Corruption`` as ``read_log``.
+    Raises:
+        Corruption: a record is corrupt.
     """
     total = 0
     for name, data in files:
@@ -120,14 +121,14 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
             size, padding = length & (1 << 56) - 1, (length >> 56 & 7 if length >> 63 else 0)
             start = place + _LENGTH.size
             if start + size > len(data):
-                raise Corruption(f"etcd's log {name} ends within the record at offset {place}")
+                raise Corruption(f"etcd's log {name} is truncated in the record at offset {place}")
             try:
                 record = stored.WalRecord.FromString(data[start : start + size])
             except DecodeError as error:
                 raise Corruption(f"etcd's log {name} is damaged at offset {place}") from error
             if record.type == _CRC:
                 if total and record.crc != total:
-                    raise Corruption(f"etcd's log {name} does not continue the file before it")
+                    raise Corruption(f"etcd's log {name} does not continue the previous segment")
                 total = record.crc
             else:
                 total = google_crc32c.extend(total, record.data)
@@ -158,15 +159,15 @@ def _take_data(log: EtcdLog, record: stored.WalRecord) -> None:
         entry = stored.RaftEntry.FromString(record.data)
         log.entries[entry.index] = entry
         index = entry.index + 1
-        while index in log.entries:  # it replaces what came after it
+        while index in log.entries:  # an overwrite truncates the later entries
             del log.entries[index]
             index += 1
 
 
 def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> list[MemberView]:
-    """Who the members are at the entry ``applied``: by the log when it has its beginning, else as ``known``.
+    """Return the members at index ``applied``: from the log if it starts at index 1, otherwise ``known``.
 
-    (A restored directory has the old cluster's members in its database, and the new ones in its log.)
+    A restored directory has the old cluster's members in its database and the new ones in its log.
     """
     if 1 not in log.entries:
         return [_view(member) for member in known]
@@ -183,7 +184,7 @@ def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> lis
             found.pop(member_id, None)
             continue
         context = msgspec.json.decode(change.context, type=_ChangedMember)
-        if member_id in found and context.promoted:  # it says no more than that
+        if member_id in found and context.promoted:  # a promotion carries no other attributes
             found[member_id] = msgspec.structs.replace(found[member_id], is_learner=False)
         elif member_id in found and change.type == _UPDATE:
             found[member_id] = msgspec.structs.replace(found[member_id], peer_urls=_view(context).peer_urls)
@@ -193,23 +194,23 @@ def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> lis
 
 
 def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store | None:
-    """The store of API 2 after the entry ``applied``: the newest file that the log goes on from, and the log.
+    """Return the v2 store at index ``applied``, replaying the log onto the newest usable ``.snap`` file.
 
     Args:
         files: the contents of ``snap/*.snap``, newest first.
 
     Returns:
-        None: neither reaches back to the beginning.
+        None if the files and the log do not cover the whole history.
 
     Raises:
-        Corruption: neither does, and a newer file cannot be read.
+        Corruption: the history has a gap, and a newer file is unreadable.
     """
     index, store = 0, V2Store()
     damage: Corruption | None = None
     for data in files:
         try:
             index, store = read_store(data)
-        except Corruption as problem:  # a crash has cut it off; as for etcd, the one before counts
+        except Corruption as problem:  # truncated by a crash; fall back to the previous one, like etcd
             damage = problem
             continue
         if index <= applied:
@@ -229,7 +230,7 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
 
 
 def reaching(log: EtcdLog, index: int) -> EtcdLog:
-    """The log with empty entries behind its last one, if any are missing up to ``index``."""
+    """Return the log, padded with empty entries up to ``index`` if it is shorter."""
     last, term = max((0, *log.entries, *log.snapshots)), log.hard_state.current_term
     if last >= index:
         return log
@@ -239,7 +240,7 @@ def reaching(log: EtcdLog, index: int) -> EtcdLog:
 
 
 def is_new(log: EtcdLog, applied: int) -> bool:
-    """Whether nothing but members has come in up to the entry ``applied``: after a restore, say."""
+    """Return whether all entries up to ``applied`` are configuration changes, as after a restore."""
     entries = (log.entries.get(index) for index in range(1, applied + 1))
     return all(entry is not None and entry.type == _CONF_CHANGE for entry in entries)
 
@@ -250,10 +251,10 @@ def _view(member: StoredMember) -> MemberView:
 
 
 def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
-    """The entries after ``applied`` as ours.
+    """Convert the entries after ``applied`` to Tercet entries.
 
     Raises:
-        CannotAdopt: one of them is not for us.
+        MigrationError: an entry cannot be converted.
     """
     found: list[Entry] = []
     index = applied + 1
@@ -268,7 +269,7 @@ def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
 
 
 def _change_of_members(entry: stored.RaftEntry) -> Entry:
-    """The same change of ours."""
+    """Convert a configuration change."""
     change = stored.ConfChange.FromString(entry.data)
     if change.type == _REMOVE:
         command, payload = MemberCommand.REMOVE, rpc.MemberRemoveRequest(ID=change.member_id)
@@ -303,6 +304,6 @@ def _command(entry: stored.RaftEntry) -> bytes:
         if request.HasField(name) and not request.header.username:  # type: ignore[arg-type]
             return encode_command(command, 0, 0, getattr(request, name))
     raise MigrationError(
-        f"entry {entry.index} is about users, or made by one, and has not reached etcd's database: let etcd"
-        " start and stop once more"
+        f"entry {entry.index} is an auth change or an authenticated request that etcd has not applied to "
+        "its database yet: start and stop etcd once more"
     )

@@ -1,1 +1,1 @@
-"""Leases: which exist and what hangs on them is replicated; when they end is the leader's business."""
+"""Leases. Their existence and attached keys are replicated; only the leader decides when they expire."""

@@ -1,6 +1,6 @@
-"""The commands about leases. Ending one deletes the keys that hang on it, in one revision, sorted by key.
+"""Lease commands. Revoking a lease deletes its attached keys in one revision, sorted by key.
 
-A lease of very many keys is ended in steps (``mvcc.steps``), and is there until the last one.
+A lease with many keys is revoked in steps (``mvcc.incremental``) and exists until the last step.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ _KEY = Layout(">q")
 
 
 class LeaseCommands:
-    """The handlers of one machine.
+    """The lease command handlers of one state machine.
 
     Args:
-        change: notes a row of the durable form (``Machine.change``).
-        advance: takes in a large delta, a page at a time.
-        term: of the entry that is applied now.
+        change: Records a changed backend row (``Machine.change``).
+        advance: Applies a large delta one page at a time.
+        term: Returns the term of the entry being applied.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class LeaseCommands:
         self._term = term
 
     def handlers(self) -> dict[int, Callable[[bytes], Handled]]:
-        """By command."""
+        """Return the handler of each command."""
         return {
             Command.LEASE_GRANT: self._grant,
             Command.LEASE_REVOKE: self._revoke,
@@ -62,7 +62,7 @@ class LeaseCommands:
         }
 
     def load(self, key: bytes, value: bytes) -> None:
-        """Take back a row."""
+        """Load one backend row."""
         (lease_id,) = _KEY.unpack(key)
         ttl, remaining = msgspec.msgpack.decode(value, type=tuple[int, int])
         self._lessor.grant(lease_id, ttl)
@@ -81,7 +81,7 @@ class LeaseCommands:
         return self._end(rpc.LeaseRevokeRequest.FromString(payload).ID)
 
     def _expire(self, payload: bytes) -> Handled:
-        """End a lease whose time is over, as the leader of this very term has counted it."""
+        """Revoke an expired lease, but only if the leader of this entry's term detected the expiry."""
         request = internal.LeaseExpire.FromString(payload)
         if request.term != self._term():
             raise rpc_errors.NOT_LEADER.with_traceback(None)
@@ -110,7 +110,7 @@ class LeaseCommands:
         return [], delta
 
     def _deletion_of(self, lease: Lease) -> Steps[Delta]:
-        """The deletion of a lease's keys."""
+        """Compute the delta that deletes the lease's keys."""
         draft = WriteTxn(self._store)
         keys = yield from sorted_in_pages(lease.keys)
         for number, key in enumerate(keys, 1):

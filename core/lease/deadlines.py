@@ -1,7 +1,7 @@
-"""When leases and keys of API 2 end, as a member counts it: a heap of moments; the caller gives the time.
+"""Local expiry times of leases and v2 keys, kept in a heap. The caller supplies the current time.
 
-Renewing a lease happens far more often than ending one, so a renewal only pushes a new entry; entries that
-are no longer true are dropped when they come up, and the heap is rebuilt when most of it is stale.
+Renewals are far more frequent than expirations, so a renewal only pushes a new heap entry. Stale entries are
+dropped when they reach the top, and the heap is rebuilt when most of it is stale.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _Id = TypeVar("_Id", int, str)
 
 
 class Deadlines(Generic[_Id]):
-    """Id -> the moment it ends, in seconds of one clock."""
+    """Maps an id to its deadline, in seconds on a single clock."""
 
     __slots__ = ("_ends", "_heap")
 
@@ -29,16 +29,16 @@ class Deadlines(Generic[_Id]):
         return len(self._ends)
 
     def get(self, lease_id: _Id) -> float | None:
-        """The moment the lease ends; None when it is not kept here."""
+        """Return the lease's deadline, or None if it is not tracked."""
         return self._ends.get(lease_id)
 
     def in_order(self, lease_ids: Iterable[_Id]) -> list[_Id]:
-        """Those leases, the one that ends first in front; those not kept here last, and equals by id."""
+        """Sort leases by deadline, then by id. Untracked leases come last."""
         ends, never = self._ends, float("inf")
         return sorted(sorted(lease_ids), key=lambda lease_id: ends.get(lease_id, never))
 
     def set(self, lease_id: _Id, end: float) -> None:
-        """Let the lease end at ``end``, whatever was set before."""
+        """Set or replace the lease's deadline."""
         self._ends[lease_id] = end
         heappush(self._heap, (end, lease_id))
         if len(self._heap) > 64 and len(self._heap) > 4 * len(self._ends):
@@ -46,7 +46,7 @@ class Deadlines(Generic[_Id]):
             heapify(self._heap)
 
     def drop(self, lease_id: _Id) -> None:
-        """Stop counting for a lease; unknown ones are ignored."""
+        """Stop tracking a lease. Unknown ids are ignored."""
         self._ends.pop(lease_id, None)
 
     def clear(self) -> None:
@@ -54,13 +54,13 @@ class Deadlines(Generic[_Id]):
         self._heap.clear()
 
     def next_end(self) -> float | None:
-        """The earliest end; None when nothing is kept."""
+        """Return the earliest deadline, or None if nothing is tracked."""
         self._settle()
         return self._heap[0][0] if self._heap else None
 
     def due(self, now: float, limit: int) -> list[_Id]:
-        """At most ``limit`` leases whose end is not after ``now``, earliest first; they stay kept."""
-        found: dict[_Id, float] = {}  # setting the same end twice has left two equal entries
+        """Return up to ``limit`` leases with a deadline <= ``now``, earliest first. They remain tracked."""
+        found: dict[_Id, float] = {}  # setting the same deadline twice leaves duplicate heap entries
         while len(found) < limit:
             self._settle()
             if not self._heap or self._heap[0][0] > now:

@@ -1,10 +1,10 @@
-"""The replicated half of leases: which there are, how long they were granted for, which keys hang on them.
+"""The replicated state of leases: their ids, granted TTLs and attached keys.
 
-No clock here: a lease ends only by ``LEASE_REVOKE`` or ``LEASE_EXPIRE`` in the log. The leader proposes the
-latter when its deadline has passed (``lease.deadlines``), so all members agree at every index of the log.
+This module has no clock. Only a ``LEASE_REVOKE`` or ``LEASE_EXPIRE`` entry removes a lease, so all members
+agree at every log index. The leader proposes the latter when a deadline has passed (``lease.deadlines``).
 
-A checkpoint tells how much of a lease's time is left, so that a new leader need not start it anew
-(etcd 20273).
+A checkpoint records a lease's remaining TTL, so that a new leader need not reset it to the full TTL (etcd
+20273).
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ from ..rpc_errors import RpcError
 
 __all__ = ["MAX_TTL", "Lease", "Lessor", "minimum_ttl"]
 
-#: The longest lease, in seconds.
+#: The maximum TTL in seconds.
 MAX_TTL = 9_000_000_000
 
 
 def minimum_ttl(election_timeout_ms: int) -> int:
-    """The shortest lease in whole seconds: one and a half election timeouts, rounded up.
+    """Return the minimum TTL in seconds: 1.5 election timeouts, rounded up.
 
-    A shorter one could run out while a leader is being elected, with nobody to renew it.
+    A shorter lease could expire during an election, when no leader can renew it.
     """
     return -(-3 * election_timeout_ms // 2000)
 
 
 class Lease(msgspec.Struct):
-    """One lease. ``keys`` is ordered by attachment; the values of that dictionary mean nothing."""
+    """One lease. ``keys`` is used as a set, ordered by attachment."""
 
     id: int
     ttl: int  # seconds, as granted
-    remaining: int = 0  # seconds left at the last checkpoint; 0: no checkpoint, so ``ttl``
+    remaining: int = 0  # seconds left at the last checkpoint; 0 if there is none, so ``ttl`` applies
     keys: dict[bytes, None] = msgspec.field(default_factory=dict)
 
 
 class Lessor:
-    """The leases there are, in order of their grants. ``id in lessor`` tells whether one exists."""
+    """All leases, in grant order. ``id in lessor`` tests whether one exists."""
 
     __slots__ = ("_granted", "_leases")
 
     def __init__(self) -> None:
         self._leases: dict[int, Lease] = {}
-        self._granted: dict[int, int] = {}  # the term of its grant
+        self._granted: dict[int, int] = {}  # lease id -> term of the grant
 
     def __contains__(self, lease_id: object) -> bool:
         return lease_id in self._leases
@@ -64,12 +64,12 @@ class Lessor:
         """Add a lease.
 
         Args:
-            lease_id: chosen by the client or the proposing member; 0 is not a lease.
-            ttl: seconds; the proposing member has raised it to its minimum.
-            term: of the entry that grants it; 0: long ago.
+            lease_id: Chosen by the client or the proposing member. 0 is invalid.
+            ttl: In seconds. The proposing member has already raised it to the minimum.
+            term: The term of the granting entry; 0 if unknown.
 
         Returns:
-            LEASE_NOT_FOUND for id 0, LEASE_TTL_TOO_LARGE, LEASE_EXISTS, or None: granted.
+            None on success; otherwise LEASE_NOT_FOUND (for id 0), LEASE_TTL_TOO_LARGE or LEASE_EXISTS.
         """
         if not lease_id:
             return rpc_errors.LEASE_NOT_FOUND
@@ -82,32 +82,32 @@ class Lessor:
         return None
 
     def take_granted(self, term: int = 0) -> list[Lease]:
-        """The leases granted since this was last asked, in ``term`` or later, and still there.
+        """Return the existing leases that were granted since the last call, in ``term`` or later.
 
-        Who counts deadlines asks often.
+        The task that tracks deadlines calls this frequently.
         """
         granted, self._granted = self._granted, {}
         return [self._leases[lease_id] for lease_id, since in granted.items() if since >= term]
 
     def remove(self, lease_id: int) -> Lease | None:
-        """Forget a lease; its keys are the caller's to delete. None: there is no such lease."""
+        """Remove and return a lease, or None if it is unknown. The caller must delete its keys."""
         self._granted.pop(lease_id, None)
         return self._leases.pop(lease_id, None)
 
     def attach(self, lease_id: int, key: bytes) -> None:
-        """Hang a key on a lease; nothing happens when the lease is unknown."""
+        """Attach a key to a lease. Do nothing if the lease is unknown."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.keys[key] = None
 
     def detach(self, lease_id: int, key: bytes) -> None:
-        """Take a key off a lease, if it hangs there."""
+        """Detach a key from a lease, if it is attached."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.keys.pop(key, None)
 
     def checkpoint(self, lease_id: int, remaining: int) -> None:
-        """Note that ``remaining`` seconds were left; 0 clears the note, so the whole TTL counts again."""
+        """Record that ``remaining`` seconds are left. 0 clears the checkpoint, so the full TTL applies."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.remaining = max(0, min(remaining, lease.ttl))

@@ -1,1 +1,1 @@
-"""The multi-version key-value store: pure evaluation at a revision, and deltas that move it on."""
+"""The MVCC key-value store: side-effect-free evaluation at a revision, and deltas that advance it."""

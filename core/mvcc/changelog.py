@@ -1,9 +1,8 @@
-"""Which keys each revision changed, from some revision on.
+"""The keys that each revision changed.
 
-Every revision above 1 changes something, because a request that changes nothing takes no revision; so the
-log is addressed by revision. It knows keys only: an event is found again in its key's history. What is
-forgotten is forgotten entry by entry, and the room is given back seldom enough that moving the rest costs
-nothing in the mean.
+A request that changes nothing does not create a revision, so every revision above 1 has an entry and the log
+is indexed by revision. It stores only keys; events are looked up in each key's history. Entries are dropped
+one at a time, and their space is reclaimed rarely enough for an amortized constant cost.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ from .history import History
 
 __all__ = ["ChangeLog", "Keys"]
 
-#: One key or, by ``sub``, several.
+#: One key, or several ordered by ``sub``.
 Keys: TypeAlias = bytes | tuple[bytes, ...]
 
 
 class ChangeLog:
-    """The keys by revision. ``first`` is the first revision that has not been forgotten."""
+    """The changed keys by revision. ``first`` is the oldest retained revision."""
 
     __slots__ = ("_base", "_entries", "first")
 
@@ -31,26 +30,26 @@ class ChangeLog:
 
     @property
     def end(self) -> int:
-        """The revision that the next ``append`` stands for."""
+        """The revision that the next ``append`` records."""
         return self._base + len(self._entries)
 
     def append(self, keys: Keys) -> None:
-        """The next revision changed these keys."""
+        """Record the keys that the next revision changed."""
         self._entries.append(keys)
 
     def keys_at(self, revision: int) -> tuple[bytes, ...]:
-        """The keys that a revision changed, ``first`` .. ``end - 1``, in order of their ``sub``."""
+        """Return the keys that ``revision`` (``first`` .. ``end - 1``) changed, ordered by ``sub``."""
         keys = self._entries[revision - self._base]
         return keys if type(keys) is tuple else (keys,)  # type: ignore[return-value]
 
     def forget(self, revision: int) -> None:
-        """Forget ``first``, which is ``revision``."""
+        """Drop ``revision``, which must equal ``first``."""
         assert revision == self.first
         self._entries[revision - self._base] = ()
         self.first = revision + 1
 
     def give_back(self) -> None:
-        """Free the room of what was forgotten, when that is most of it."""
+        """Reclaim the space of dropped entries if they make up more than half of the list."""
         stale = self.first - self._base
         if stale > len(self._entries) // 2:
             del self._entries[:stale]
@@ -58,7 +57,7 @@ class ChangeLog:
 
     @classmethod
     def of(cls, histories: Mapping[bytes, History], first: int, newest: int) -> ChangeLog:
-        """What the histories say of revisions ``first`` to ``newest``."""
+        """Rebuild the log of revisions ``first`` to ``newest`` from key histories."""
         changes = cls(first)
         entries: list[Keys] = [()] * (newest + 1 - first)
         crowded: dict[int, list[tuple[int, bytes]]] = {}
@@ -81,7 +80,7 @@ def _fill_crowded(
     entries: list[Keys],
     crowded: dict[int, list[tuple[int, bytes]]],
 ) -> None:
-    """The entries of revisions that changed more than one key."""
+    """Fill in the entries of revisions that changed more than one key."""
     for key, history in histories:
         for record in history:
             rows = crowded.get(record.mod_revision - first)

@@ -1,14 +1,14 @@
-"""How records lie on disk: chunks of consecutive ones, two rows each, in two buckets.
+"""The on-disk layout of MVCC records: chunks of consecutive records, each stored as two rows.
 
-A row for every record would cost more than everything else a put does, so records are written in the order
-of their revisions, many to a row. The row in ``index`` has what memory wants after a restart, all but the
-values; the one in ``key`` has the wire forms, and a table to find one without looking at the others. Both
-carry the place of the chunk's first record as their key: ``mod_revision`` and ``sub``, so they sort by age.
+One row per record would dominate the cost of a put, so many records share a row, in revision order. The row
+in ``index`` has the metadata that is loaded at startup. The row in ``key`` has the encoded values and an
+offset table for random access. Both rows are keyed by the position (``mod_revision``, ``sub``) of the chunk's
+first record, so they sort by age.
 
-``ChunkMap`` knows which chunks there are and which records of each are not wanted any more. A chunk of which
-less than half is wanted is written anew, together with its neighbour when both are small, or removed. Until
-then a row in ``gone`` says which of its records a compaction has dropped: without it a key would live again
-at the next start when the chunk that held its deletion is removed before the one that holds its last put.
+``ChunkMap`` tracks the chunks and their obsolete records. A chunk in which less than half of the records are
+live is rewritten (merged with its neighbor if both are small) or deleted. Until then, a row in ``gone`` lists
+its compacted records. Without that row, a deleted key would reappear after a restart if the chunk with its
+tombstone were removed before the chunk with its last put.
 """
 
 from __future__ import annotations
@@ -51,19 +51,19 @@ DATA_BUCKET = "key"
 INDEX_BUCKET = "index"
 GONE_BUCKET = "gone"
 
-#: A chunk is closed once it has so many bytes of wire forms; a larger record has one of its own.
+#: The maximum size of a chunk's encoded values. A larger record gets its own chunk.
 CHUNK_BYTES = 32 << 10
-#: ... or so many records.
+#: The maximum number of records in a chunk.
 CHUNK_RECORDS = 512
 
 _KEY = Layout(">QI")
 _COUNT = Layout(">I")
-_ROW = Layout(">QII")  # mod_revision, sub, where its wire form ends
+_ROW = Layout(">QII")  # mod_revision, sub, end offset of the encoded value
 _SUB_BITS = 32
 _SUB_MASK = (1 << _SUB_BITS) - 1
-_FEW = 16  # records of one chunk that are better looked up one by one
+_FEW = 16  # below this many records per chunk, binary search beats a scan
 
-#: A record's revision and place in it as one number, so that places sort by age.
+#: A record's position: its revision and sub-revision packed into one integer that sorts by age.
 Place: TypeAlias = int
 Chunk: TypeAlias = list[Record]
 
@@ -72,7 +72,7 @@ _decode = msgspec.msgpack.Decoder(list[Record]).decode
 
 
 class Rows(Protocol):
-    """Rows by bucket and key: a view of a backend, or the backend itself."""
+    """Read access to rows by bucket and key: a backend or a view of one."""
 
     def get(self, bucket: str, key: bytes) -> bytes | None: ...
 
@@ -82,29 +82,29 @@ class Rows(Protocol):
 
 
 def place_of(record: Record) -> Place:
-    """Where a record stands."""
+    """Return the record's position."""
     return record.mod_revision << _SUB_BITS | record.sub
 
 
 def chunk_key(place: Place) -> bytes:
-    """The key of the chunk that begins at ``place``, in both buckets."""
+    """Return the row key, in both buckets, of the chunk that starts at ``place``."""
     return _KEY.pack(place >> _SUB_BITS, place & (1 << _SUB_BITS) - 1)
 
 
 def place_of_key(key: bytes) -> Place:
-    """The place where the chunk of that key begins.
+    """Return the start position of the chunk with this row key.
 
     Raises:
-        Corruption: no chunk has such a key.
+        Corruption: The key has the wrong length.
     """
     if len(key) != _KEY.size:
-        raise Corruption(f"a chunk of the backend has a key of {len(key)} bytes, not {_KEY.size}")
+        raise Corruption(f"a backend chunk has a key of {len(key)} bytes, expected {_KEY.size}")
     revision, sub = _KEY.unpack(key)
     return int(revision) << _SUB_BITS | int(sub)
 
 
 def cut_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
-    """Cut records in order of their places, wire forms in memory, into chunks."""
+    """Split records into chunks. They must be sorted by position and have their values in memory."""
     chunk: Chunk = []
     size = 0
     for record in records:
@@ -119,14 +119,14 @@ def cut_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
 
 
 def encode_index(chunk: Chunk) -> bytes:
-    """The row in ``index``: the records without their wire forms."""
+    """Encode a chunk's row in ``index``: the records without their values."""
     return _encode([
         (r.key, r.create_revision, r.mod_revision, r.sub, r.version, r.lease) for r in chunk
     ])  # fmt: skip
 
 
 def encode_data(chunk: Chunk) -> bytes:
-    """The row in ``key``: a count, the table, the wire forms."""
+    """Encode a chunk's row in ``key``: the count, the offset table and the encoded values."""
     table = [_COUNT.pack(len(chunk))]
     parts: list[bytes] = []
     end = 0
@@ -140,10 +140,10 @@ def encode_data(chunk: Chunk) -> bytes:
 
 
 def decode_index(row: bytes) -> Chunk:
-    """The records of a row in ``index``, without wire forms.
+    """Decode a row in ``index`` into records without values.
 
     Raises:
-        Corruption: it is no such row.
+        Corruption: The row is malformed.
     """
     try:
         return _decode(row)
@@ -152,15 +152,15 @@ def decode_index(row: bytes) -> Chunk:
 
 
 def encode_gone(places: Iterable[Place]) -> bytes:
-    """The row in ``gone``: where the records stand that are not wanted any more."""
+    """Encode a row in ``gone``: the positions of obsolete records."""
     return b"".join(map(chunk_key, places))
 
 
 def decode_gone(row: bytes) -> frozenset[Place]:
-    """The places in a row of ``gone``.
+    """Decode the positions in a row of ``gone``.
 
     Raises:
-        Corruption: it is no such row.
+        Corruption: The row is malformed.
     """
     if len(row) % _KEY.size:
         raise Corruption(f"a row of the backend's dropped records has {len(row)} bytes")
@@ -168,7 +168,7 @@ def decode_gone(row: bytes) -> frozenset[Place]:
 
 
 def data_in(row: bytes | memoryview, mod_revision: int, sub: int) -> bytes | None:
-    """The wire form of one record of a row in ``key``; None when it is not there."""
+    """Return one record's encoded value from a row in ``key``, or None if the row lacks it."""
     (count,) = _COUNT.unpack_from(row)
     low, high = 0, count
     guess = mod_revision - _ROW.unpack_from(row, _COUNT.size)[0]  # most revisions have one record
@@ -190,10 +190,10 @@ def data_in(row: bytes | memoryview, mod_revision: int, sub: int) -> bytes | Non
 
 
 def find_all(row: bytes | memoryview, places: Sequence[Place], found: list[bytes]) -> None:
-    """Append to ``found`` the wire forms that a row in ``key`` has at sorted ``places``.
+    """Append to ``found`` the encoded values at the sorted ``places`` of a row in ``key``.
 
     Raises:
-        Corruption: one is not there.
+        Corruption: A value is missing.
     """
     if len(places) < _FEW:
         for place in places:
@@ -218,7 +218,7 @@ def find_all(row: bytes | memoryview, places: Sequence[Place], found: list[bytes
 
 
 def stored_records(rows: Rows) -> Iterator[tuple[Record, bytes]]:
-    """Every record on disk and its wire form, by age, but for those that a compaction has dropped."""
+    """Yield every stored record that is not compacted, with its encoded value, oldest first."""
     for key, row in rows.scan(DATA_BUCKET):
         gone = decode_gone(rows.get(GONE_BUCKET, key) or b"")
         for record, data in _records_of(key, row, rows.get(INDEX_BUCKET, key)):
@@ -227,10 +227,10 @@ def stored_records(rows: Rows) -> Iterator[tuple[Record, bytes]]:
 
 
 def _records_of(key: bytes, row: bytes, index: bytes | None) -> Iterator[tuple[Record, bytes]]:
-    """The records of one chunk with their wire forms.
+    """Yield the records of one chunk with their encoded values.
 
     Raises:
-        Corruption: index and values do not agree.
+        Corruption: The index row and the value row disagree.
     """
     chunk = decode_index(index) if index is not None else []
     (count,) = _COUNT.unpack_from(row)
@@ -246,34 +246,34 @@ def _records_of(key: bytes, row: bytes, index: bytes | None) -> Iterator[tuple[R
 
 
 def missing_value(mod_revision: int, sub: int) -> Corruption:
-    """The error for a value that should be on disk."""
+    """Build the error for a value that is missing from the backend."""
     return Corruption(f"the backend lacks the value of revision {mod_revision}.{sub}")
 
 
 class ChunkMap:
-    """The chunks there are, by the place of their first record, and what is wanted of them."""
+    """The stored chunks, keyed by the position of their first record, and their obsolete records."""
 
     def __init__(self) -> None:
         self._firsts: list[Place] = []  # sorted
         self._counts: dict[Place, int] = {}
-        self._gone: dict[Place, list[Place]] = {}  # by chunk: its records that are not wanted any more
-        self._unsaved: dict[Place, None] = {}  # chunks of which the disk does not know all that is gone
-        self._stale: dict[Place, None] = {}  # in the order of becoming so
+        self._gone: dict[Place, list[Place]] = {}  # the obsolete records of each chunk
+        self._unsaved: dict[Place, None] = {}  # chunks whose ``gone`` row is out of date
+        self._stale: dict[Place, None] = {}  # chunks to rewrite or delete, oldest first
 
     def __len__(self) -> int:
         return len(self._firsts)
 
     @property
     def has_stale(self) -> bool:
-        """``take_stale`` or ``take_gone`` would give something."""
+        """Whether ``take_stale`` or ``take_gone`` has work to return."""
         return bool(self._stale or self._unsaved)
 
     def wanted(self, first: Place) -> int:
-        """How many records of a chunk are wanted."""
+        """Return the number of live records in a chunk."""
         return self._counts[first] - len(self._gone.get(first, ()))
 
     def add(self, first: Place, count: int, gone: Iterable[Place] = ()) -> None:
-        """A chunk of ``count`` records lies on disk, behind all others; as ``gone`` the disk knows some."""
+        """Register a new last chunk of ``count`` records. ``gone`` lists those already stored as obsolete."""
         assert not self._firsts or self._firsts[-1] < first
         self._firsts.append(first)
         self._counts[first] = count
@@ -283,12 +283,12 @@ class ChunkMap:
             self._look_at(first)
 
     def chunk_of(self, place: Place) -> Place | None:
-        """The chunk that would hold a record; None: it would stand before all chunks."""
+        """Return the chunk that would hold ``place``, or None if it precedes all chunks."""
         index = bisect_right(self._firsts, place)
         return self._firsts[index - 1] if index else None
 
     def run_of(self, places: Sequence[Place], begin: int) -> tuple[Place | None, int]:
-        """As ``chunk_of`` for ``places[begin]``, of sorted places, and where those of that chunk end."""
+        """Return the chunk of ``places[begin]`` and the index at which its part of the sorted list ends."""
         index = bisect_right(self._firsts, places[begin])
         if index == len(self._firsts):
             end = len(places)
@@ -297,7 +297,7 @@ class ChunkMap:
         return (self._firsts[index - 1] if index else None), end
 
     def drop(self, place: Place) -> None:
-        """A record on disk is not wanted any more."""
+        """Mark a stored record as obsolete."""
         first = self.chunk_of(place)
         if first is not None:
             self._gone.setdefault(first, []).append(place)
@@ -305,7 +305,7 @@ class ChunkMap:
             self._look_at(first)
 
     def take_gone(self, runs: Iterable[Iterable[Place]]) -> list[tuple[str, bytes, bytes | None]]:
-        """The rows of ``gone`` that change with this commit, in which ``runs`` are replaced or removed."""
+        """Return the ``gone`` rows to change in the commit that rewrites or deletes ``runs``."""
         rows: list[tuple[str, bytes, bytes | None]] = []
         for run in runs:
             for first in run:
@@ -318,7 +318,7 @@ class ChunkMap:
         return rows
 
     def take_stale(self, limit: int) -> list[list[Place]]:
-        """Chunks to be removed, and about ``limit`` to be written anew, in runs that become one each."""
+        """Return runs of chunks to merge or delete, with about ``limit`` chunks to rewrite."""
         runs: list[list[Place]] = []
         taken: dict[Place, None] = {}
         while self._stale and limit > 0:
@@ -333,7 +333,7 @@ class ChunkMap:
         return runs
 
     def replace(self, run: list[Place], count: int) -> None:
-        """The chunks of a run have become one of ``count`` records at the run's first place, or none."""
+        """Replace a run by one chunk of ``count`` records at its first position, or by none if that is 0."""
         for first in run[1:] if count else run:
             del self._firsts[bisect_right(self._firsts, first) - 1]
             del self._counts[first]

@@ -1,7 +1,7 @@
-"""The comparisons of a transaction: which branch it takes, and those nested in that branch.
+"""Transaction comparisons: select the branch of a transaction and of those nested in it.
 
-All are judged on the state before the transaction. A comparison over a range holds when it holds for every
-key in it; it visits them a page at a time (``mvcc.steps``).
+All comparisons are evaluated against the state before the transaction. A comparison over a range succeeds if
+it holds for every key in the range. Keys are visited one page per step (``mvcc.incremental``).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ["branches"]
 
 
 def branches(view: Pageable, request: rpc.TxnRequest, tally: Counters, path: list[bool]) -> Steps[None]:
-    """Note in ``path`` whether each transaction succeeds: this one, then those of its branch, depth first."""
+    """Append to ``path`` whether each transaction succeeds: this one, then nested ones, depth first."""
     succeeded = True
     for compare in request.compare:
         tally.ranges += 1
@@ -62,11 +62,11 @@ def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
 
 
 def _missing_holds(compare: rpc.Compare) -> bool:
-    """A missing key has revision, version and lease 0, but no value at all."""
+    """Compare against a missing key, which has revision, version and lease 0 but no value."""
     return compare.target != rpc.Compare.VALUE and _judge(compare, 0, _number(compare, compare.target))
 
 
-# What a target is called, in a record as in the request that names the number wanted.
+# The attribute for each comparison target. It has the same name in a record and in a request.
 _NUMBERS: dict[int, str] = {
     rpc.Compare.VERSION: "version",
     rpc.Compare.CREATE: "create_revision",

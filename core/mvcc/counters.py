@@ -1,11 +1,11 @@
-"""Counting what requests do to the store, the way etcd's metrics count it.
+"""Operation counters with the semantics of etcd's MVCC metrics.
 
-Counted are operations, not keys: a deletion of a thousand keys is one, one that finds nothing, too. What a
-request reads on its way counts as ranges: each comparison that was looked at, and the previous value of a
-put or deletion that asks for it. A piece of work of more than one operation counts as a transaction; a
-transaction that writes is two pieces, its comparisons and its operations.
+They count operations, not keys: a deletion counts once whether it removes 1,000 keys or none. Implicit reads
+count as ranges: each evaluated comparison, and the previous value of a put or deletion that requests it. A
+unit of work with more than one operation counts as a transaction. A write transaction is two units: its
+comparisons and its operations.
 
-These numbers are this member's own and no part of the replicated state.
+The counters are local to a member and are not replicated.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ __all__ = ["Counters"]
 
 
 class Counters:
-    """Plain numbers since the start of the member."""
+    """Totals since the member started."""
 
     __slots__ = ("deletes", "lease_seconds", "lease_ttls", "leases_revoked", "puts", "ranges", "txns")
 
@@ -22,29 +22,29 @@ class Counters:
         self.clear()
 
     def clear(self) -> None:
-        """Begin anew: what was counted was the replay of the log."""
+        """Reset all counters, to exclude the replay of the log."""
         self.puts = self.deletes = self.ranges = self.txns = 0
         self.leases_revoked = self.lease_seconds = 0
-        #: How many leases were granted for how many seconds, rounded up to a power of two.
+        #: The number of granted leases by TTL in seconds, rounded up to a power of two.
         self.lease_ttls: dict[int, int] = {}
 
     @property
     def leases_granted(self) -> int:
-        """Leases granted so far."""
+        """The number of leases granted."""
         return sum(self.lease_ttls.values())
 
     def grant(self, ttl: int) -> None:
-        """A lease of ``ttl`` seconds was granted."""
+        """Count a lease grant with a TTL of ``ttl`` seconds."""
         rounded = 1 << max(0, ttl - 1).bit_length()
         self.lease_seconds += ttl
         self.lease_ttls[rounded] = self.lease_ttls.get(rounded, 0) + 1
 
     @property
     def operations(self) -> int:
-        """All of them so far; to be noted when a piece of work begins, and given to ``end``."""
+        """The total number of operations. Read it when a unit of work starts, and pass it to ``end``."""
         return self.puts + self.deletes + self.ranges
 
     def end(self, before: int) -> None:
-        """A piece of work ends, at whose begin ``operations`` was ``before``."""
+        """End a unit of work. ``before`` is the value of ``operations`` at its start."""
         if self.operations - before > 1:
             self.txns += 1

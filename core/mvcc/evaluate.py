@@ -1,13 +1,12 @@
-"""Evaluating write requests: from a store and a request to a body and a delta, touching nothing.
+"""Evaluate write requests: compute a response body and a delta without modifying the store.
 
-Bodies are serialised responses without their header, those of requests that may be long in parts; the answers
-inside a transaction carry a header with the revision alone, as etcd's do. A transaction works in this order:
-every comparison, nested ones included, is judged on the state before it; then the chosen operations are
-checked; only then do they write, each seeing the writes before it. So a transaction happens as a whole or not
-at all.
+A body is a serialized response without its header, split into parts if it may be large. As in etcd, responses
+inside a transaction have a header with only the revision. A transaction is atomic and runs in three phases:
+all comparisons, including nested ones, are evaluated against the initial state; the selected operations are
+validated; then they are executed, and each sees the writes before it.
 
-Deletions and transactions may visit every key there is, so they are evaluated in steps (``mvcc.steps``), all
-of them on the state at the first one. Most are done with their first step.
+Deletions and transactions may visit every key, so they run in steps (``mvcc.incremental``), all against the
+state at the first step. Most finish in one step.
 """
 
 from __future__ import annotations
@@ -30,23 +29,23 @@ from .write_txn import WriteTxn
 
 __all__ = ["evaluate_delete", "evaluate_put", "evaluate_txn", "is_read_only"]
 
-#: An operation of the branch taken, and which of its fields is set.
+#: The name of the field that is set in a selected operation, and the operation.
 _Chosen: TypeAlias = tuple[str | None, rpc.RequestOp]
 
-#: An answer inside a transaction that is larger than this is work enough for one step.
+#: Yield after a response inside a transaction that is larger than this.
 _STEP_BYTES: Final = 128 << 10
 
 
 def evaluate_put(
     store: Store, request: rpc.PutRequest, leases: Container[int], tally: Counters
 ) -> tuple[bytes, Delta]:
-    """Evaluate one put on its own.
+    """Evaluate a standalone put.
 
     Args:
-        leases: the ids of the leases there are.
+        leases: The ids of the existing leases.
 
     Raises:
-        RpcError: LEASE_NOT_FOUND; KEY_NOT_FOUND when ignore_value or ignore_lease has nothing to keep.
+        RpcError: LEASE_NOT_FOUND, or KEY_NOT_FOUND if ignore_value or ignore_lease is set for a missing key.
     """
     key, lease = request.key, request.lease
     if lease and lease not in leases:
@@ -77,7 +76,7 @@ def evaluate_put(
 def evaluate_delete(
     store: Store, request: rpc.DeleteRangeRequest, tally: Counters
 ) -> Steps[tuple[list[bytes], Delta]]:
-    """Evaluate one deletion on its own; deleting nothing takes no revision."""
+    """Evaluate a standalone deletion. Deleting nothing does not create a revision."""
     draft = WriteTxn(store)
     before = tally.operations
     body = yield from _delete_body(draft, request, tally)
@@ -88,15 +87,15 @@ def evaluate_delete(
 def evaluate_txn(
     store: Store, request: rpc.TxnRequest, leases: Container[int], tally: Counters, *, writes: bool = True
 ) -> Steps[tuple[list[bytes], Delta]]:
-    """Evaluate a transaction; a read-only one yields an empty delta.
+    """Evaluate a transaction. A read-only one produces an empty delta.
 
     Args:
-        leases: the ids of the leases there are.
-        writes: False for a read-only transaction, which is counted as one piece of work.
+        leases: The ids of the existing leases.
+        writes: False for a read-only transaction, which counts as one unit of work.
 
     Raises:
-        RpcError: one of its operations cannot be done (KEY_NOT_FOUND, LEASE_NOT_FOUND, COMPACTED,
-            FUTURE_REVISION); then nothing is done.
+        RpcError: An operation is invalid (KEY_NOT_FOUND, LEASE_NOT_FOUND, COMPACTED, FUTURE_REVISION). The
+            transaction has no effect.
     """
     before = tally.operations
     draft = WriteTxn(store)
@@ -119,7 +118,7 @@ def evaluate_txn(
 
 
 def is_read_only(request: rpc.TxnRequest) -> bool:
-    """True when neither branch could write: such a transaction needs no place in the log."""
+    """Return whether neither branch can write. Such a transaction needs no log entry."""
     for operation in (*request.success, *request.failure):
         kind = operation.WhichOneof("request")
         if kind == "request_txn":
@@ -135,14 +134,14 @@ def _previous_field(data: bytes) -> bytes:
 
 
 def _kept(view: Readable, previous: Record | None, request: rpc.PutRequest) -> tuple[bytes, int]:
-    """The value and lease of a put that keeps one of them."""
+    """Return the value and lease for a put with ignore_value or ignore_lease."""
     if previous is None:
         raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
     value = value_of(view.data_of(previous)) if request.ignore_value else request.value
     return value, previous.lease if request.ignore_lease else request.lease
 
 
-# ---- the checks of the chosen operations
+# ---- validation of the selected operations
 
 
 def _chosen_operations(request: rpc.TxnRequest, path: Iterator[bool]) -> Iterator[_Chosen]:
@@ -178,7 +177,7 @@ def _check_ranges(chosen: list[_Chosen], view: Readable) -> None:
             raise rpc_errors.COMPACTED.with_traceback(None)
 
 
-# ---- the bodies
+# ---- response bodies
 
 
 @lru_cache(16)
@@ -190,7 +189,7 @@ def _revision_header(revision: int) -> bytes:
 def _txn_body(
     draft: WriteTxn, request: rpc.TxnRequest, path: Iterator[bool], tally: Counters
 ) -> Steps[list[bytes]]:
-    """A ``TxnResponse`` in parts; what has written or shown much makes a step of its own."""
+    """Build a ``TxnResponse`` in parts, yielding after each large write or response."""
     succeeded = next(path)
     parts = [b"\x10\x01"] if succeeded else []
     written = draft.size
@@ -211,7 +210,7 @@ def _txn_body(
 def _long_answer(
     draft: WriteTxn, operation: rpc.RequestOp, path: Iterator[bool], tally: Counters
 ) -> Steps[list[bytes]]:
-    """One serialised ``ResponseOp`` of anything but a put, in parts."""
+    """Execute an operation other than a put, and return its serialized ``ResponseOp`` in parts."""
     match operation.WhichOneof("request"):
         case "request_range":
             tally.ranges += 1
@@ -234,7 +233,7 @@ def _long_answer(
 
 
 def _put_answer(draft: WriteTxn, request: rpc.PutRequest, tally: Counters) -> bytes:
-    """One serialised ``ResponseOp`` of a put."""
+    """Execute a put and return its serialized ``ResponseOp``."""
     body = _put_body(draft, request, tally)
     answer = _revision_header(draft.revision) + body
     return b"".join((b"\x12", encode_varint(len(answer)), answer))
@@ -254,7 +253,7 @@ def _put_body(draft: WriteTxn, request: rpc.PutRequest, tally: Counters) -> byte
 
 
 def _delete_body(draft: WriteTxn, request: rpc.DeleteRangeRequest, tally: Counters) -> Steps[list[bytes]]:
-    """A ``DeleteRangeResponse`` in parts."""
+    """Execute a deletion and return its ``DeleteRangeResponse`` in parts."""
     tally.deletes += 1
     tally.ranges += request.prev_kv
     gone = yield from draft.delete_range(request.key, range_end_of(request.key, request.range_end))

@@ -1,14 +1,14 @@
-"""The hash of a store's history as etcd computes it, so that two kinds of members can be compared.
+"""HashKV: the hash of a store's history, computed as in etcd so that mixed members can be compared.
 
-CRC-32C over the word ``key`` and, by revision, over each record's place and content. The place is the
-main and the sub revision in eight bytes each, joined by ``_``, and a ``t`` after a deletion; a deletion's
-content is its key alone.
+The hash is CRC-32C over the string ``key`` and then each record's position and contents, in revision order.
+The position is the main and sub revision, 8 bytes each, joined by ``_`` and followed by ``t`` for a
+tombstone. A tombstone's contents are only its key.
 
-Records up to the last compaction count only while they are still the newest of their key at the revision
-asked for; when no key is left at that revision, all that the compaction has kept count. (So etcd 3.4 does; a
-member that has dropped more or less of what it may drop gets the same number.)
+A record at or below the compacted revision counts only if it is the newest of its key at the requested
+revision. If no key exists at that revision, all records that the compaction kept count. This matches etcd
+3.4, and the result does not depend on the progress of physical compaction.
 
-All records are visited, so there is a form in steps (``mvcc.steps``), during which the store may change.
+Hashing visits every record, so it can run in steps (``mvcc.incremental``) while the store changes.
 """
 
 from __future__ import annotations
@@ -33,24 +33,25 @@ _by_place = attrgetter("mod_revision", "sub")
 
 
 def hash_history(store: Store, revision: int) -> int:
-    """The hash over everything up to ``revision``; visits every record, O(n log n).
+    """Return the hash of the history up to ``revision``. Visits every record: O(n log n).
 
     Args:
-        revision: above ``store.compacted``, or equal to it when it is the newest; at most ``store.revision``.
+        revision: At most ``store.revision``. Above ``store.compacted``, or equal if that is the current
+            revision.
     """
     return finish(hash_in_pages(store, revision))
 
 
 def hash_is_long(store: Store) -> bool:
-    """Whether more than a page of records may have to be visited."""
+    """Return whether hashing may visit more than one page of records."""
     return store.span(b"", None) + store.revision - max(store.compacted, 0) > PAGE_KEYS
 
 
 def hash_in_pages(store: Store, revision: int) -> Steps[int]:
-    """As ``hash_history``, in steps: the hash as it was at the first one, whatever happens between them."""
+    """Like ``hash_history``, but in steps. Changes after the first step do not affect the result."""
     total: int = google_crc32c.value(b"key")
     if revision < 0:
-        return total  # before all there is
+        return total  # no record precedes revision 0
     compacted = store.compacted
     store.pin(compacted)
     try:
@@ -68,10 +69,10 @@ def hash_in_pages(store: Store, revision: int) -> Steps[int]:
 
 
 def _kept_by_compaction(store: Store, compacted: int, revision: int) -> Steps[list[list[Record]]]:
-    """What counts of the records up to the compaction, one at most of each key; pages, each by age."""
+    """Return the hashed records up to the compaction, at most one per key, as pages sorted by age."""
     every: list[list[Record]] = []
     newest: list[list[Record]] = []
-    exists = False  # a key, at ``revision``
+    exists = False  # whether any key exists at ``revision``
     start = b""
     while True:
         keys = store.keys_from(start, None, PAGE_KEYS)

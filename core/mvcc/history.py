@@ -1,11 +1,11 @@
-"""One key's history: its records, oldest first, as an immutable sequence while it is short.
+"""One key's history: its records, oldest first.
 
-Most keys have few records. Those are a tuple, of which the garbage collector loses sight once it has seen
-that nothing in it can be part of a cycle; lists it would visit every time, and with a million keys nothing
-else happened for a third of a second then. A longer history is a list, because adding to a tuple copies it.
+Most keys have few records, which are stored in a tuple. The garbage collector untracks a tuple that cannot be
+part of a cycle, but scans every list; with a million keys, lists caused pauses of 0.3 s. A long history is a
+list, because appending to a tuple copies it.
 
-Generations (put, put, delete, put ...) need no structure of their own: a tombstone is a record of version 0,
-and a put after it starts at version 1.
+Generations (put, put, delete, put ...) need no separate structure: a tombstone is a record with version 0,
+and the next put starts at version 1.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ __all__ = [
 #: Never empty.
 History: TypeAlias = tuple[Record, ...] | list[Record]
 
-#: From so many records on a history is a list.
+#: A history with more than this many records is a list.
 LONG: Final = 32
 
 _by_revision = attrgetter("mod_revision")
 
 
 def extended(history: History, record: Record) -> History:
-    """The history with a newer record; a list is changed in place."""
+    """Return the history with ``record`` appended. A list is modified in place."""
     if type(history) is list:
         history.append(record)
         return history
@@ -47,7 +47,7 @@ def extended(history: History, record: Record) -> History:
 
 
 def without_first(history: History, count: int) -> History:
-    """The history without its first records; a list that stays one is changed in place."""
+    """Return the history without its first ``count`` records. A long list is modified in place."""
     if type(history) is list and len(history) - count >= LONG:
         del history[:count]
         return history
@@ -55,7 +55,7 @@ def without_first(history: History, count: int) -> History:
 
 
 def record_at(history: History, revision: int) -> Record | None:
-    """The record of the key as of ``revision``; None when it did not exist then."""
+    """Return the key's record as of ``revision``, or None if the key did not exist then."""
     record = history[-1]
     if record.mod_revision > revision:
         place = bisect_right(history, revision, key=_by_revision)
@@ -66,7 +66,7 @@ def record_at(history: History, revision: int) -> Record | None:
 
 
 def place_of_record(history: History, mod_revision: int, sub: int) -> int:
-    """Where a record stands in the history; -1 when it is not there."""
+    """Return the index of a record in the history, or -1 if it is absent."""
     place = bisect_left(history, mod_revision, key=_by_revision)
     while place < len(history) and history[place].mod_revision == mod_revision:
         if history[place].sub == sub:
@@ -76,16 +76,16 @@ def place_of_record(history: History, mod_revision: int, sub: int) -> int:
 
 
 def event_at(history: History, place: int) -> Event:
-    """The event that the record at ``place`` was."""
+    """Return the event for the record at index ``place``."""
     before = history[place - 1] if place else None
     return Event(history[place], before if before is not None and before.version else None)
 
 
 def first_kept(history: History, compacted: int) -> int:
-    """Where the part of a key's history begins that must outlive a compaction.
+    """Return the index of the first record that survives a compaction at ``compacted``.
 
-    All records of the compacted revision itself stay, tombstones included, because a watch may begin there;
-    otherwise the newest record before it stays, unless that is a tombstone.
+    All records of the compacted revision survive, including tombstones, because a watch may start there. If
+    there are none, the newest earlier record survives unless it is a tombstone.
     """
     place = bisect_right(history, compacted, key=_by_revision) - 1
     if place < 0:

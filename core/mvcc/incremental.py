@@ -1,8 +1,8 @@
-"""Calculations in steps, so that who does them can do other things between two of them.
+"""Incremental computations: generators that let the caller do other work between steps.
 
-A calculation over a million keys takes seconds, and a member that does nothing else meanwhile misses its
-ticks and loses its leadership. So whatever may visit very many keys is a generator, each step of which visits
-a page of them at most. ``begun`` tells the short ones from the long: most are done with their first step.
+An operation on a million keys takes seconds. A member that blocks for that long misses ticks and loses its
+leadership. Any operation that may visit many keys is therefore a generator that visits at most one page per
+step. Most finish in their first step, which ``begun`` detects.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ __all__ = [
 
 T = TypeVar("T")
 
-#: A calculation in steps; each ``next`` does a few milliseconds of work at most.
+#: An incremental computation. Each ``next`` takes at most a few milliseconds.
 Steps: TypeAlias = Generator[None, None, T]
 
-#: Keys visited in one step; what visits no more than these is done at once.
+#: The number of keys visited per step.
 PAGE_KEYS: Final = 1_000
-#: Bytes of wire forms that one step gathers, about.
+#: The approximate size of the encoded values read per step.
 PAGE_BYTES: Final = 256 << 10
-#: So few records are read at once whatever their size; more a batch at a time, by the size of the one before.
+#: The size of the first batch of records. Later batches are sized by the bytes in the previous one.
 FIRST_BATCH: Final = 4
 
 
 def finish(steps: Steps[T]) -> T:
-    """Do all steps at once."""
+    """Run all steps and return the result."""
     while True:
         try:
             next(steps)
@@ -47,7 +47,7 @@ def finish(steps: Steps[T]) -> T:
 
 
 def begun(steps: Steps[T]) -> T | Steps[T]:
-    """Do the first step; the result when that was all, else what is left."""
+    """Run the first step. Return the result if it was the last, otherwise the generator."""
     try:
         next(steps)
     except StopIteration as end:
@@ -57,12 +57,12 @@ def begun(steps: Steps[T]) -> T | Steps[T]:
 
 
 def next_batch(records: int, size: int, room: int = PAGE_BYTES) -> int:
-    """How many records make about ``room`` bytes, when so many were of ``size`` bytes."""
+    """Estimate how many records fit in ``room`` bytes, given that ``records`` took ``size`` bytes."""
     return max(1, min(PAGE_KEYS, records * room // max(1, size)))
 
 
 def sorted_in_pages(keys: Iterable[bytes]) -> Steps[Iterator[bytes]]:
-    """The keys in order, to be read a page at a time as well; all are held at once."""
+    """Sort keys one page per step and return a lazy merge of the pages. All keys are held in memory."""
     runs: list[list[bytes]] = []
     rest = iter(keys)
     while run := sorted(islice(rest, PAGE_KEYS)):

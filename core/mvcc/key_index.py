@@ -1,6 +1,7 @@
-"""The keys, sorted: those that exist now, and those that only the past knows.
+"""The sorted key index: live keys, and deleted keys that still have history.
 
-A range over the present touches live keys only and counts them in O(log n); one over the past merges both.
+A range at the current revision visits only live keys and counts them in O(log n). A range at an older
+revision merges both sets.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from sortedcontainers import SortedList
 
 __all__ = ["KeyIndex"]
 
-#: Keys that are sorted in one piece while loading.
+#: The number of keys sorted in one call while loading.
 _SORTED_AT_ONCE: Final = 20_000
 
 
 class KeyIndex:
-    """The keys of one store; each is live or dead. Ranges are [start, end), ``end`` None: unbounded."""
+    """The live and deleted keys of one store. Ranges are [start, end); ``end`` None is unbounded."""
 
     __slots__ = ("_dead", "_live")
 
@@ -28,15 +29,15 @@ class KeyIndex:
         self._dead = _sorted_list(list(dead))
 
     def __len__(self) -> int:
-        """How many keys exist now."""
+        """Return the number of live keys."""
         return len(self._live)
 
     def add(self, key: bytes, *, live: bool) -> None:
-        """A key that was never seen."""
+        """Add a key that is not in the index."""
         (self._live if live else self._dead).add(key)
 
     def move(self, key: bytes, *, live: bool) -> None:
-        """A known key has come into being again, or has gone."""
+        """Mark an indexed key as recreated or deleted."""
         if live:
             self._dead.remove(key)
             self._live.add(key)
@@ -45,29 +46,29 @@ class KeyIndex:
             self._dead.add(key)
 
     def forget(self, key: bytes) -> None:
-        """Nothing is left of a dead key."""
+        """Remove a deleted key whose history is fully compacted."""
         self._dead.remove(key)
 
     def live(self, start: bytes, end: bytes | None, limit: int) -> Iterator[bytes]:
-        """The first ``limit`` (0: all) live keys of a range."""
+        """Return the first ``limit`` live keys of a range; 0 means no limit."""
         low, high = _span(self._live, start, end)
         keys: Iterator[bytes] = self._live.islice(low, min(high, low + limit) if limit else high)
         return keys
 
     def live_count(self, start: bytes, end: bytes | None) -> int:
-        """How many live keys a range has; O(log n)."""
+        """Return the number of live keys in a range, in O(log n)."""
         low, high = _span(self._live, start, end)
         return max(0, high - low)
 
     def known(self, start: bytes, end: bytes | None) -> Sequence[bytes]:
-        """All keys of a range, live or dead, sorted."""
+        """Return all live and deleted keys of a range, sorted."""
         inclusive = (True, False)
         live = list(self._live.irange(start, end, inclusive))
         dead = list(self._dead.irange(start, end, inclusive))
         return sorted(live + dead) if dead else live
 
     def known_count(self, start: bytes, end: bytes | None) -> int:
-        """How many keys of a range are known; O(log n)."""
+        """Return the number of live and deleted keys in a range, in O(log n)."""
         count = self.live_count(start, end)
         if self._dead:
             low, high = _span(self._dead, start, end)
@@ -75,7 +76,7 @@ class KeyIndex:
         return count
 
     def first_known(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
-        """The first ``limit`` keys of a range, live or dead, sorted."""
+        """Return the first ``limit`` live or deleted keys of a range, sorted."""
         inclusive = (True, False)
         live = list(islice(self._live.irange(start, end, inclusive), limit))
         if not self._dead:
@@ -90,7 +91,7 @@ def _span(keys: SortedList[bytes], start: bytes, end: bytes | None) -> tuple[int
 
 
 def _sorted_list(keys: list[bytes]) -> SortedList[bytes]:
-    """The keys sorted, a part at a time: first by which part of a sample they fall into."""
+    """Sort keys with a sample sort, so that no single call takes long."""
     parts = len(keys) // _SORTED_AT_ONCE
     if parts < 2:
         return SortedList(keys)

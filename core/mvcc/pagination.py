@@ -1,11 +1,11 @@
-"""Long reads, a page at a time (``mvcc.steps``).
+"""Large reads, executed one page per step (``mvcc.incremental``).
 
-Each step visits a page of keys at most, or makes a page of the answer, and the store may change between two
-steps. The answer is nevertheless that of one revision: it is fixed at the first step, older records stay in
-their keys' histories, and a pin keeps a compaction from dropping them before the read is done or closed.
+Each step visits at most one page of keys or builds one page of the response, and the store may change between
+steps. The response still reflects a single revision, fixed at the first step. Older records stay in their
+keys' histories, and a pin keeps compaction from dropping them until the read finishes or is closed.
 
-Sorting cannot be done in one piece either: pages are sorted one by one and then merged. What is held is the
-answer itself, in pages, and for a sort the records (not their values).
+Sorting is incremental too: pages are sorted separately and then merged. Memory holds the response and, for a
+sort, the records without their values.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _HEAD_BYTES: Final = 64
 
 
 class Pageable(Readable, Protocol):
-    """What can be read over several turns: the store itself, or a draft of a transaction."""
+    """A view that can be read incrementally: the store or a ``WriteTxn``."""
 
     @property
     def settled(self) -> bool: ...
@@ -60,9 +60,9 @@ class Pageable(Readable, Protocol):
 
 
 def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
-    """Whether answering at once might visit more than a page of keys, or of bytes; O(log n).
+    """Return, in O(log n), whether the request may visit more than one page of keys or bytes.
 
-    How large values are is not known before they are read, so more than a few are always read in steps.
+    Value sizes are unknown until they are read, so more than a few values are always read in steps.
     """
     if not request.range_end:
         return False
@@ -70,7 +70,7 @@ def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
     if view.span(request.key, range_end_of(request.key, request.range_end)) <= most:
         return False
     if 0 < request.revision < view.revision or not view.settled:
-        return True  # counting visits all
+        return True  # counting visits every key
     if request.count_only:
         return False
     return bool(request.sort_order) or has_bounds(request) or not 0 < request.limit <= most
@@ -79,10 +79,10 @@ def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
 def select_in_pages(
     view: Pageable, start: bytes, end: bytes | None, revision: int, enough: int = 0
 ) -> Iterator[list[Record]]:
-    """As ``Store.select``, a page of keys at a time; who lets things happen between two has pinned it.
+    """Like ``Store.select``, but by page. Pin ``revision`` if the store can change between pages.
 
     Args:
-        enough: the caller will probably need no more; 0: it will.
+        enough: The number of records that the caller probably needs; 0 for all.
     """
     size = min(PAGE_KEYS, enough + FIRST_BATCH) if enough else PAGE_KEYS
     while True:
@@ -97,7 +97,7 @@ def select_in_pages(
 def wire_forms_in_pages(
     view: Readable, records: Iterable[Record]
 ) -> Iterator[tuple[list[Record], list[bytes]]]:
-    """The wire forms of records, about a page of bytes at a time, with their records."""
+    """Yield records and their encoded values, about ``PAGE_BYTES`` at a time."""
     rest = iter(records)
     batch, room = FIRST_BATCH, PAGE_BYTES
     shown: list[Record] = []
@@ -117,7 +117,7 @@ def wire_forms_in_pages(
 
 
 def answer_in_pages(view: Pageable, request: rpc.RangeRequest) -> Steps[list[bytes]]:
-    """As ``ranges.answer_range``, in steps; the body in parts, to be joined or sent one after the other.
+    """Like ``ranges.answer_range``, but in steps. Return the body in parts, to be joined or streamed.
 
     Raises:
         RpcError: FUTURE_REVISION or COMPACTED, at the first step.
@@ -133,7 +133,7 @@ def answer_in_pages(view: Pageable, request: rpc.RangeRequest) -> Steps[list[byt
 
 
 def answer_in_slices(view: Pageable, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
-    """As ``answer_in_pages``, with each step's parts as they are made: together they are the body."""
+    """Like ``answer_in_pages``, but yield each step's parts as they are produced."""
     revision = read_revision(view, request.revision)
     view.pin(revision)
     try:
@@ -146,7 +146,7 @@ def answer_in_slices(view: Pageable, request: rpc.RangeRequest) -> Generator[lis
 
 
 class _Value:
-    """A record's value to sort by, of which only the beginning is held."""
+    """A sort key for a record's value that keeps only a prefix in memory."""
 
     __slots__ = ("_head", "_record", "_view")
 
@@ -156,7 +156,7 @@ class _Value:
         self._head = value_of(form)[:_HEAD_BYTES]
 
     def _pair(self, other: _Value) -> tuple[bytes, bytes]:
-        """What decides between two: the beginnings, or the whole values where those are equal."""
+        """Return the bytes to compare: the prefixes, or the full values if the prefixes are equal."""
         if self._head != other._head or len(self._head) < _HEAD_BYTES:
             return self._head, other._head
         return self._whole(), other._whole()
@@ -178,7 +178,7 @@ class _Value:
 
 
 class _Reading:
-    """One request at one revision. ``parts`` is complete when ``steps`` has ended."""
+    """One range request at one revision. ``parts`` is complete when ``steps`` is exhausted."""
 
     def __init__(self, view: Pageable, request: rpc.RangeRequest, revision: int) -> None:
         self._view = view
@@ -186,15 +186,15 @@ class _Reading:
         self._revision = revision
         self._limit = max(0, request.limit)
         self._sorts = bool(request.sort_order or request.sort_target)
-        # Without order and bounds the limit comes first, and a sort target alone sorts what it leaves over.
+        # Without a sort order or revision bounds, the limit applies before a sort target does.
         self._limit_first = bool(self._limit) and not request.sort_order and not has_bounds(request)
         self._count = 0
         self._room = self._limit
-        self._values: dict[tuple[int, int], _Value] = {}  # by revision and place, when they are sorted by
+        self._values: dict[tuple[int, int], _Value] = {}  # by revision and sub, when sorting by value
         self.parts: list[bytes] = []
 
     def take(self) -> list[bytes]:
-        """The parts that were made since the last call."""
+        """Return the parts produced since the last call."""
         parts, self.parts = self.parts, []
         return parts
 
@@ -203,7 +203,7 @@ class _Reading:
         self.parts.append(tail(self._count, more=more))
 
     def _pages(self) -> Iterator[list[Record]]:
-        """The records of the range, page by page, and their count; no more than decide about a limit."""
+        """Yield the range's records by page and count them. Stop early if the limit allows it."""
         view, start = self._view, self._request.key
         end = range_end_of(start, self._request.range_end)
         counted = self._limit_first and self._revision == view.revision and view.settled
@@ -228,7 +228,7 @@ class _Reading:
         return records
 
     def _in_order(self) -> Steps[bool]:
-        """Show records as they come; whether the limit cuts some off."""
+        """Emit records in key order. Return whether the limit truncated the result."""
         more = False
         for number, page in enumerate(self._pages()):
             if number:
@@ -242,7 +242,7 @@ class _Reading:
         return more
 
     def _sorted(self) -> Steps[bool]:
-        """Gather all, sort, show; whether the limit cuts some off."""
+        """Collect, sort and emit the records. Return whether the limit truncated the result."""
         request = self._request
         descending = request.sort_order == rpc.RangeRequest.DESCEND
         runs: list[list[Record]] = []
@@ -261,7 +261,7 @@ class _Reading:
         return bool(self._limit) and total > self._limit
 
     def _sort_key(self, records: list[Record]) -> Steps[Callable[[Record], Any]]:
-        """What to sort by; for values, these records' are looked at."""
+        """Return the sort key function. When sorting by value, first read the values of ``records``."""
         target = self._request.sort_target
         if target != rpc.RangeRequest.VALUE:
             return SORT_KEYS.get(target, SORT_KEYS[0])
@@ -274,7 +274,7 @@ class _Reading:
         return lambda record: places[record.mod_revision, record.sub]
 
     def _show(self, records: Iterator[Record]) -> Steps[None]:
-        """Add records to the answer, as many in one step as make about a page of bytes."""
+        """Append records to the response, about ``PAGE_BYTES`` per step."""
         begun = False
         if self._request.keys_only:
             while page := list(islice(records, PAGE_KEYS)):
@@ -289,6 +289,6 @@ class _Reading:
             begun = True
             if len(forms) > FIRST_BATCH:
                 self.parts.append(shown_field(forms))
-            else:  # large ones, which are not copied
+            else:  # avoid copying large values
                 for form in forms:
                     self.parts += (shown_head(len(form)), form)

@@ -1,9 +1,8 @@
-"""Answering a range request: which revision, which keys, in which order, how much of each.
+"""Range requests: revision, key selection, sorting and limits.
 
-The body is a serialised ``RangeResponse`` without its header; stored records are spliced in. Order of the
-steps, as clients can see it: take the keys in order, drop what the revision bounds exclude, sort, cut at
-the limit. Without bounds and order the limit is applied first, so a sort target alone sorts what the limit
-has left over.
+The body is a serialized ``RangeResponse`` without its header, with the stored encoded values spliced in.
+Clients observe this order: select keys, filter by the revision bounds, sort, apply the limit. Without bounds
+and a sort order, the limit is applied first, so a sort target alone sorts only the limited result.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ __all__ = [
     "within_bounds",
 ]
 
-_PLENTY = 1 << 30  # records; more than there can be: a limit beyond may not fit where it is counted
+_PLENTY = 1 << 30  # more records than can exist; a larger limit could overflow an index
 
 
 class Readable(Protocol):
-    """What ranges read from: the store itself, or a draft of a transaction."""
+    """A view that ranges read from: the store or a ``WriteTxn``."""
 
     @property
     def revision(self) -> int: ...
@@ -53,7 +52,7 @@ class Readable(Protocol):
     def data_of_all(self, records: Sequence[Record]) -> list[bytes]: ...
 
 
-#: What ``RangeRequest.SortTarget`` sorts by, but for values.
+#: The sort key for each ``RangeRequest.SortTarget`` except VALUE.
 SORT_KEYS: dict[int, Callable[[Record], object]] = {
     rpc.RangeRequest.KEY: lambda record: record.key,
     rpc.RangeRequest.VERSION: lambda record: record.version,
@@ -63,14 +62,14 @@ SORT_KEYS: dict[int, Callable[[Record], object]] = {
 
 
 def range_end_of(key: bytes, range_end: bytes) -> bytes | None:
-    """Turn etcd's ``range_end`` into an exclusive end: empty means one key, a zero byte everything (None)."""
+    """Convert etcd's ``range_end`` to an exclusive end: empty is one key, a zero byte unbounded (None)."""
     if not range_end:
         return key + b"\0"
     return None if range_end == b"\0" else range_end
 
 
 def read_revision(view: Readable, asked: int) -> int:
-    """The revision a read asks for; 0 and below mean the newest.
+    """Resolve a request's revision. 0 or less means the current revision.
 
     Raises:
         RpcError: FUTURE_REVISION or COMPACTED.
@@ -85,10 +84,10 @@ def read_revision(view: Readable, asked: int) -> int:
 
 
 def answer_range(view: Readable, request: rpc.RangeRequest) -> bytes:
-    """Answer a checked request (``checks.check_range``) with the body of a ``RangeResponse``.
+    """Return the ``RangeResponse`` body for a validated request (``validate.check_range``).
 
     Raises:
-        RpcError: FUTURE_REVISION or COMPACTED; nothing else, whatever the request says.
+        RpcError: FUTURE_REVISION or COMPACTED. No request causes any other error.
     """
     revision = read_revision(view, request.revision)
     key, range_end = request.key, request.range_end
@@ -115,7 +114,7 @@ def _is_special(request: rpc.RangeRequest) -> bool:
 
 
 def has_bounds(request: rpc.RangeRequest) -> bool:
-    """Whether revisions decide what is shown."""
+    """Return whether the request filters by create or mod revision."""
     return bool(
         request.min_mod_revision
         or request.max_mod_revision
@@ -127,7 +126,7 @@ def has_bounds(request: rpc.RangeRequest) -> bool:
 def _chosen(
     view: Readable, request: rpc.RangeRequest, end: bytes | None, revision: int
 ) -> tuple[bool, list[Record]]:
-    """The records to show, and whether the limit cut some off."""
+    """Return whether the limit truncated the result, and the selected records."""
     limit = max(0, request.limit)
     order = request.sort_order
     fetch = 0 if order or has_bounds(request) or not limit else min(limit, _PLENTY) + 1
@@ -142,7 +141,7 @@ def _chosen(
 
 
 def sort_records(view: Readable, records: list[Record], target: int, *, descending: bool) -> None:
-    """Sort in place by one of ``RangeRequest.SortTarget``; equal ones stay in their order."""
+    """Sort in place, stably, by a ``RangeRequest.SortTarget``."""
     if target == rpc.RangeRequest.VALUE:
         values = list(map(value_of, view.data_of_all(records)))
         order = sorted(range(len(records)), key=values.__getitem__, reverse=descending)
@@ -153,7 +152,7 @@ def sort_records(view: Readable, records: list[Record], target: int, *, descendi
 
 
 def within_bounds(record: Record, request: rpc.RangeRequest) -> bool:
-    """Whether the revisions that a request asks for include the record's."""
+    """Return whether the record satisfies the request's revision bounds."""
     return (
         (not request.min_mod_revision or record.mod_revision >= request.min_mod_revision)
         and (not request.max_mod_revision or record.mod_revision <= request.max_mod_revision)
@@ -163,7 +162,7 @@ def within_bounds(record: Record, request: rpc.RangeRequest) -> bool:
 
 
 def shown_field(shown: Iterable[bytes]) -> bytes:
-    """The field ``kvs`` of a ``RangeResponse``, from wire forms."""
+    """Build the ``kvs`` field of a ``RangeResponse`` from encoded values."""
     parts: list[bytes] = []
     for data in shown:
         parts += (shown_head(len(data)), data)
@@ -176,5 +175,5 @@ def shown_head(size: int) -> bytes:
 
 
 def tail(count: int, *, more: bool) -> bytes:
-    """The fields of a ``RangeResponse`` behind ``kvs``."""
+    """Encode the ``RangeResponse`` fields that follow ``kvs``."""
     return (b"\x18\x01" if more else b"") + (b"\x20" + encode_varint(count) if count else b"")

@@ -1,12 +1,12 @@
-"""The values of the store: records, events, and the bytes they are on the wire.
+"""MVCC records and events, and their protobuf encoding.
 
-A record is one key at one revision; it carries its serialised ``mvccpb.KeyValue``, which is spliced into
-responses as it is. A record with version 0 is a tombstone: the key was deleted at that revision. An event
-is a change: the new record and the live one it replaced. A tuple of events is a *delta*: what one entry of
-the log does to the store, to the leases and to the watchers.
+A record is one key at one revision. It carries its encoded value, a serialized ``mvccpb.KeyValue`` that is
+spliced into responses unchanged. A record with version 0 is a tombstone. An event is a new record together
+with the live record that it replaced. A *delta* is the tuple of events that one log entry produces; it
+updates the store, the leases and the watchers.
 
-The wire form of a record that is on disk may be dropped from memory; the store knows how to get it back
-(``Store.data_of``). Nothing else of a record ever changes.
+The encoded value of a persisted record may be evicted from memory and reloaded (``Store.data_of``). Records
+are otherwise immutable.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ __all__ = [
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One key at one revision. ``version`` 0 is a deletion, then ``data`` has key and mod_revision only."""
+    """One key at one revision. ``version`` 0 is a tombstone, whose ``data`` has only key and mod_revision."""
 
     key: bytes
     create_revision: int
     mod_revision: int
-    sub: int  # place within its revision, from 0: a transaction writes several records
+    sub: int  # 0-based position within the revision; a transaction writes several records
     version: int
     lease: int  # 0: none
-    data: bytes | None = None  # serialised mvccpb.KeyValue; None: on disk only, see ``Store.data_of``
+    data: bytes | None = None  # serialized mvccpb.KeyValue; None if evicted, see ``Store.data_of``
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -54,19 +54,19 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
     previous: Record | None
 
 
-#: What one applied entry changes, in order of ``sub``; all of one revision. Empty: nothing changed.
+#: The events of one applied entry, all of one revision and ordered by ``sub``. Empty if nothing changed.
 Delta: TypeAlias = tuple[Event, ...]
 
 
 def make_record(
     key: bytes, create_revision: int, mod_revision: int, sub: int, version: int, value: bytes, lease: int
 ) -> Record:
-    """Build a live record with its wire form, field by field as protobuf would write it.
+    """Build a live record. Its encoded value is byte-identical to protobuf's serialization.
 
     Args:
-        key: not empty.
+        key: Not empty.
         version: >= 1.
-        lease: a signed 64-bit id; 0 means none.
+        lease: A signed 64-bit id; 0 means none.
     """
     mod = encode_varint(mod_revision)
     create = mod if create_revision == mod_revision else encode_varint(create_revision)
@@ -89,33 +89,33 @@ def make_record(
 
 
 def make_tombstone(key: bytes, mod_revision: int, sub: int) -> Record:
-    """Build the record of a deletion."""
+    """Build a tombstone record."""
     data = b"".join((b"\n", encode_varint(len(key)), key, b"\x18", encode_varint(mod_revision)))
     return Record(key, 0, mod_revision, sub, 0, 0, data)
 
 
 def drop_data(record: Record) -> None:
-    """Forget the wire form of a record that can be read back."""
+    """Evict the encoded value of a persisted record."""
     force_setattr(record, "data", None)
 
 
 def restore_data(record: Record, data: bytes) -> None:
-    """Give a record the wire form that it had."""
+    """Put an evicted encoded value back."""
     force_setattr(record, "data", data)
 
 
 def share_key(record: Record, key: bytes) -> None:
-    """Give a record an equal key that is in memory already."""
+    """Replace the record's key with an equal bytes object, to save memory."""
     force_setattr(record, "key", key)
 
 
 def value_of(data: bytes) -> bytes:
-    """The value in a record's wire form; empty for a tombstone."""
+    """Return the user value in an encoded ``KeyValue``; empty for a tombstone."""
     return kv_pb2.KeyValue.FromString(data).value
 
 
 def without_value(record: Record) -> bytes:
-    """The record's wire form with the value left out, for keys-only answers."""
+    """Encode the record without its value, for keys-only responses."""
     bare = make_record(
         record.key, record.create_revision, record.mod_revision, 0, record.version, b"", record.lease
     )
@@ -124,10 +124,10 @@ def without_value(record: Record) -> bytes:
 
 
 def encode_event(event: Event, *, prev_kv: bool, data_of: Callable[[Record], bytes]) -> bytes:
-    """Serialise as ``mvccpb.Event``; ``prev_kv`` adds the record replaced, if there was one.
+    """Serialize as ``mvccpb.Event``. ``prev_kv`` adds the replaced record, if any.
 
     Args:
-        data_of: the store's, for what is not in memory.
+        data_of: The store's ``data_of``, to load evicted values.
     """
     record = event.record
     data = record.data

@@ -1,26 +1,26 @@
-"""The multi-version store: every key's history, a sorted index of keys, and a log of what revisions changed.
+"""The MVCC store: each key's history, a sorted key index, and a log of changes by revision.
 
-Reading is a question to ``Store`` at a revision; writing is ``advance(delta)``, where the delta was computed
-without touching the store (``mvcc.evaluate``). Three structures, each with one duty:
+Reads query ``Store`` at a revision. Writes call ``advance(delta)`` with a delta that was computed without
+modifying the store (``mvcc.evaluate``). There are three structures:
 
-- ``_histories``: key -> its records (``mvcc.history``). The newest record is found by one dictionary look-up,
-  an older one by bisection.
-- ``_keys``: the keys that exist now, and those that only the past knows, both sorted (``mvcc.key_index``).
-- ``_changes``: the keys that each revision changed (``mvcc.changelog``). Watchers read their past here.
+- ``_histories``: key -> records (``mvcc.history``). The newest record takes one dict lookup, and an older one
+  a binary search.
+- ``_keys``: the live keys and the deleted keys that still have history, both sorted (``mvcc.key_index``).
+- ``_changes``: the keys that each revision changed (``mvcc.changelog``). Watchers catch up from it.
 
-What a record says besides its value stays in memory; its wire form, value included, need not (``resident``).
-New records and dropped ones are noted for who writes the store to disk (``take_fresh``).
+Record metadata stays in memory, but encoded values may be evicted (``resident``). New and dropped records are
+queued for the backend committer (``take_fresh``).
 
-Compaction at C forgets what no read at or after C can see. It is logical at once (``compacted``) and
-physical in steps (``scrub``), which walk the log from the old compaction to the new one: only keys changed
-in between can have anything to drop. Tombstones at C itself stay until the next compaction, so that a watch
-from C sees every event (etcd 19179 lost these). A read that takes several turns (``mvcc.pages``) pins its
-revision: until it is done, nothing is dropped that it could still come to.
+Compaction at revision C removes what no read at or after C can see. It takes effect logically at once
+(``compacted``) and physically in steps (``scrub``). These walk the change log from the previous compaction to
+C, because only keys changed in that interval can have obsolete records. Tombstones at C stay until the next
+compaction, so a watch from C sees every event (etcd 19179 lost them). An incremental read
+(``mvcc.pagination``) pins its revision, so nothing that it needs is dropped.
 
-A delta of very many events is taken in a page at a time (``advance_in_pages``). Until its last page is in,
-nobody sees anything of it: the present is then read as the past is, at the revision before.
+A large delta is applied one page at a time (``advance_in_pages``). It is invisible until the last page is
+applied; meanwhile, current reads use the historical path at the previous revision.
 
-The first revision is 1 (empty store); ``compacted`` is -1 before the first compaction, as in etcd.
+The empty store has revision 1, and ``compacted`` is -1 before the first compaction, as in etcd.
 """
 
 from __future__ import annotations
@@ -50,16 +50,15 @@ __all__ = ["Store"]
 
 _by_revision = attrgetter("mod_revision")
 
-#: Of one key, and at once: a key that was written a million times must not stall the rest.
+#: The most records dropped from one key at a time, so that a very long history does not cause a stall.
 _TRIM_RECORDS: Final = 1_000
 
 
 class Store:
-    """Every key at every revision since the last compaction. Mutable; only ``advance`` and ``compact``
-    change what it says.
+    """Every key at every revision since the last compaction.
 
-    ``fresh`` and ``dropped`` are for who writes the store to disk: the records that came and those that
-    ``scrub`` dropped, since this was last asked (``take_fresh``).
+    Only ``advance`` and ``compact`` change the logical state. ``fresh`` and ``dropped`` hold the records
+    added, and those dropped by ``scrub``, since the last ``take_fresh``.
     """
 
     __slots__ = (
@@ -80,21 +79,21 @@ class Store:
         self.revision = 1
         self.compacted = -1
         self.resident = ValueCache()
-        #: A part of the next revision is in (``advance_in_pages``), and not to be seen.
+        #: The next revision is partly applied (``advance_in_pages``) and must stay invisible.
         self.advancing = False
         self.fresh: list[Record] = []
         self.dropped: list[Record] = []
         self._histories: dict[bytes, History] = {}
         self._keys = KeyIndex()
         self._changes = ChangeLog()
-        self._pins: list[int] = []  # revisions that somebody is still reading
-        #: How far ``scrub`` is: up to which compaction, and with how many keys of the first revision left.
+        self._pins: list[int] = []  # revisions of reads in progress
+        #: The progress of ``scrub``: its target revision, and the keys done in the oldest remaining revision.
         self._scrubbed = (-1, 0)
 
     # ---- reading
 
     def latest(self, key: bytes) -> Record | None:
-        """The key's record now; None when it does not exist."""
+        """Return the key's current record, or None if the key does not exist."""
         history = self._histories.get(key)
         if history is None:
             return None
@@ -104,20 +103,20 @@ class Store:
         return record if record.version else None
 
     def at(self, key: bytes, revision: int) -> Record | None:
-        """The key's record as of ``revision``; None when it did not exist then.
+        """Return the key's record as of ``revision``, or None if the key did not exist then.
 
-        ``revision`` must be at least ``compacted``: older answers are not defined.
+        The result is undefined if ``revision`` is below ``compacted``.
         """
         history = self._histories.get(key)
         return None if history is None else record_at(history, revision)
 
     def select(self, start: bytes, end: bytes | None, revision: int, limit: int = 0) -> list[Record]:
-        """The records of [start, end) as of ``revision``, by key.
+        """Return the records in [start, end) as of ``revision``, sorted by key.
 
         Args:
-            end: exclusive; None: every key from ``start`` on.
-            revision: ``compacted`` .. ``revision`` of the store.
-            limit: stop after so many records; 0: no limit.
+            end: Exclusive; None for all keys from ``start`` on.
+            revision: Between ``compacted`` and the store's ``revision``.
+            limit: The maximum number of records; 0 for no limit.
         """
         if revision >= self.revision and not self.advancing:
             histories = self._histories
@@ -128,68 +127,68 @@ class Store:
         return list(islice(records, limit)) if limit else list(records)
 
     def count(self, start: bytes, end: bytes | None, revision: int) -> int:
-        """How many keys [start, end) holds as of ``revision``; O(log n) for the present."""
+        """Return the number of keys in [start, end) as of ``revision``; O(log n) for the current one."""
         if revision >= self.revision and not self.advancing:
             return self._keys.live_count(start, end)
         revision = min(revision, self.revision)
         return sum(1 for key in self._keys.known(start, end) if self.at(key, revision) is not None)
 
     def live_count(self) -> int:
-        """The number of keys there are now."""
+        """Return the number of live keys."""
         return len(self._keys)
 
     def holds(self, key: bytes, mod_revision: int, sub: int) -> bool:
-        """Whether a record is still part of its key's history."""
+        """Return whether a record is still in its key's history."""
         history = self._histories.get(key)
         return history is not None and place_of_record(history, mod_revision, sub) >= 0
 
     def data_of(self, record: Record, *, keep: bool = True) -> bytes:
-        """The wire form of one of this store's records, from memory or from disk.
+        """Return a record's encoded value, from memory or from disk.
 
         Args:
-            keep: have it in memory from now on, as it may be wanted again.
+            keep: Cache the value if it was read from disk.
 
         Raises:
-            Corruption: it is nowhere; so is that of a record that a compaction has dropped (``may_lack``).
+            Corruption: The value is missing. This also happens for a compacted record (see ``may_lack``).
         """
         return self.resident.data_of(record, keep=keep)
 
     def may_lack(self, record: Record) -> bool:
-        """Whether a compaction may have taken the wire form of a record that somebody has held on to.
+        """Return whether compaction may have removed the value of a record that the caller retained.
 
-        Who has pinned nothing asks this in the turn in which the wire form is read.
+        A caller without a pin must check this and read the value without yielding in between.
         """
         return record.data is None and record.mod_revision < self.compacted
 
     def data_of_all(self, records: Sequence[Record]) -> list[bytes]:
-        """The wire forms of many records; what is read from disk is not kept."""
+        """Return the encoded values of ``records``. Values read from disk are not cached."""
         return self.resident.data_of_all(records)
 
     def recall(self, records: Sequence[Record], limit: int) -> None:
-        """Have the wire forms of the first of these records in memory again, about ``limit`` bytes."""
+        """Load the values of the first ``records`` into the cache, up to about ``limit`` bytes."""
         self.resident.recall(records, limit)
 
-    # ---- reading over several turns
+    # ---- incremental reads
 
     def span(self, start: bytes, end: bytes | None) -> int:
-        """How many keys of [start, end) are known at all, now or in the past; O(log n)."""
+        """Return the number of live and deleted keys in [start, end), in O(log n)."""
         return self._keys.known_count(start, end)
 
     @property
     def settled(self) -> bool:
-        """Reads of the newest revision find it without visiting the past: nothing is half in."""
+        """Whether no revision is partly applied, so current reads can use the fast path."""
         return not self.advancing
 
     def knows(self, key: bytes) -> bool:
-        """Whether the key exists, now or in the past."""
+        """Return whether the key has any history."""
         return key in self._histories
 
     def keys_from(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
-        """The first ``limit`` known keys of [start, end), sorted; they may not exist at every revision."""
+        """Return the first ``limit`` live or deleted keys in [start, end), sorted."""
         return self._keys.first_known(start, end, limit)
 
     def of_keys(self, keys: Iterable[bytes], revision: int) -> list[Record]:
-        """The records of known keys as of ``revision``, without those that did not exist then."""
+        """Return the records of indexed ``keys`` as of ``revision``, skipping keys that did not exist."""
         histories = self._histories
         found: list[Record] = []
         for key in keys:
@@ -205,13 +204,13 @@ class Store:
         return found
 
     def changes(self, revision: int, limit: int, last: int) -> tuple[list[Record], int]:
-        """The records that revisions from ``revision`` to ``last`` wrote, about ``limit`` of them, by age.
+        """Return about ``limit`` records written by revisions ``revision`` to ``last``, oldest first.
 
         Args:
-            revision: above ``compacted``, or above a pin.
+            revision: Above ``compacted`` or above a pinned revision.
 
         Returns:
-            The records, and the revision to go on from; ``last + 1`` at the end.
+            The records and the revision to resume from, which is ``last + 1`` at the end.
         """
         found: list[Record] = []
         histories, keys_at = self._histories, self._changes.keys_at
@@ -226,9 +225,9 @@ class Store:
         return found, revision
 
     def pin(self, revision: int) -> None:
-        """Keep all that reads at ``revision`` or later see, whatever is compacted, until ``unpin``.
+        """Protect everything visible at ``revision`` or later from physical compaction until ``unpin``.
 
-        ``revision`` is at least ``compacted``.
+        ``revision`` must be at least ``compacted``.
         """
         assert revision >= self.compacted
         self._pins.append(revision)
@@ -239,14 +238,16 @@ class Store:
 
     @property
     def is_held_back(self) -> bool:
-        """A pin is in the way of ``scrub``."""
+        """Whether a pin blocks ``scrub``."""
         return any(revision < self.compacted for revision in self._pins)
 
-    # ---- everything
+    # ---- scans and events
 
     def records(self) -> Iterator[Record]:
-        """Every record that a read at or after the compaction, or a watch from it, can see: by key, then
-        by age. Does not depend on how far ``scrub`` has come."""
+        """Yield every record visible to a read or watch from the compacted revision, by key and then age.
+
+        The result does not depend on the progress of ``scrub``.
+        """
         newest = self.revision
         for key in sorted(self._histories):
             history = self._histories[key]
@@ -255,29 +256,30 @@ class Store:
                     yield record
 
     def leased(self) -> list[Record]:
-        """The records of the keys there are now that hang on a lease, by key."""
+        """Return the records of live keys that are attached to a lease, sorted by key."""
         newest = (history[-1] for history in self._histories.values())
         return sorted((record for record in newest if record.lease), key=attrgetter("key"))
 
     def events_since(
         self, revision: int, start: bytes, end: bytes | None, limit: int
     ) -> tuple[list[Event], int]:
-        """The events of [start, end) from ``revision`` on, whole revisions, with bounded work.
+        """Return events in [start, end) from ``revision`` on, in whole revisions and with bounded work.
 
         Args:
-            revision: at least ``compacted`` (and 2): the first revision wanted.
-            end: exclusive; None: every key from ``start`` on. For one key give ``start + b"\\0"``.
-            limit: look at about so many events, matching or not; at least one revision is read.
+            revision: The first revision to return; at least ``compacted`` and at least 2.
+            end: Exclusive; None for all keys from ``start`` on. For one key, pass ``start + b"\\0"``.
+            limit: The approximate number of events to examine, matching or not. At least one revision is
+                read.
 
         Returns:
-            The matching events in order, and the revision to go on from; ``self.revision + 1`` at the end.
+            The matching events in order, and the revision to resume from (``self.revision + 1`` at the end).
         """
         return finish(self.events_in_pages(revision, start, end, limit))
 
     def events_in_pages(
         self, revision: int, start: bytes, end: bytes | None, limit: int
     ) -> Steps[tuple[list[Event], int]]:
-        """As ``events_since``; a revision of very many events takes several steps. ``revision`` is pinned."""
+        """Like ``events_since``, but split a large revision into steps. ``revision`` must be pinned."""
         if end == start + b"\0":
             return self._events_of_key(revision, start, limit)
         found: list[Event] = []
@@ -299,7 +301,7 @@ class Store:
         return found, revision
 
     def _events_of_key(self, revision: int, key: bytes, limit: int) -> tuple[list[Event], int]:
-        """As ``events_since`` for one key, by its history: the length of the log does not matter."""
+        """Like ``events_since`` for one key. Uses its history, so the change log's length is irrelevant."""
         history = self._histories.get(key, ())
         place = bisect_left(history, revision, key=_by_revision)
         end = bisect_right(history, self.revision, lo=place, key=_by_revision)
@@ -315,13 +317,13 @@ class Store:
     # ---- writing
 
     def advance(self, delta: Delta) -> None:
-        """Make the delta the next revision; an empty delta changes nothing.
+        """Apply the delta as the next revision. An empty delta changes nothing.
 
-        The records of the delta must carry ``mod_revision == self.revision + 1``.
+        Its records must have ``mod_revision == self.revision + 1``.
         """
         if len(delta) == 1:
             record, previous = delta[0].record, delta[0].previous
-            if previous is not None and record.version:  # as most are: a put of a key that there is
+            if previous is not None and record.version:  # fast path: a put of an existing key
                 key = record.key
                 self._histories[key] = extended(self._histories[key], record)
             else:
@@ -335,9 +337,9 @@ class Store:
             self._finish_revision(records, [record.key for record in records])
 
     def advance_in_pages(self, delta: Delta) -> Steps[None]:
-        """As ``advance``, in steps; until the last one, everything is as it was for all who read.
+        """Like ``advance``, but in steps. Readers see the old state until the last step.
 
-        A store whose steps are not all done is good for reading only. Nothing else may advance it meanwhile.
+        Until then the store is read-only: nothing else may advance it.
         """
         records: list[Record] = []
         keys: list[bytes] = []
@@ -353,7 +355,7 @@ class Store:
             self._finish_revision(records, keys)
 
     def _enter(self, records: Iterable[Record]) -> None:
-        """Add records to their histories, and move keys that come or go."""
+        """Append records to their histories, and update the index for created and deleted keys."""
         histories = self._histories
         for record in records:
             key = record.key
@@ -373,19 +375,19 @@ class Store:
         self.revision += 1
 
     def compact(self, revision: int) -> None:
-        """Forget logically what only reads before ``revision`` could see; ``scrub`` does the work.
+        """Compact logically at ``revision``. ``scrub`` removes the records later.
 
-        ``revision`` is above ``compacted`` and at most ``self.revision`` (``mvcc.checks.check_compaction``).
+        ``revision`` must be above ``compacted`` and at most ``self.revision``
+        (``validate.check_compaction``).
         """
         assert self.compacted < revision <= self.revision
         self.compacted = revision
 
     def scrub(self, limit: int) -> bool:
-        """Drop about ``limit`` superseded records, and a thousand more at most, or look at so many keys.
+        """Do one step of physical compaction: examine or drop about ``limit`` records (at most 1,000 more).
 
         Returns:
-            True when nothing is left to drop; calling again then is harmless. While a pin is in the way,
-            False.
+            True if nothing is left to drop; further calls are harmless. False while a pin blocks it.
         """
         changes = self._changes
         horizon = min(self.compacted, *self._pins) if self._pins else self.compacted
@@ -397,7 +399,7 @@ class Store:
             while place < len(keys) and seen < limit:
                 seen += 1 + self._trim(keys[place], horizon)
                 place += 1
-            if place < len(keys) or changes.first == horizon:  # whose entry stays: a watch may begin there
+            if place < len(keys) or changes.first == horizon:  # keep the horizon: a watch may start there
                 break
             changes.forget(changes.first)
             place = 0
@@ -408,7 +410,7 @@ class Store:
         return horizon == self.compacted
 
     def _trim(self, key: bytes, horizon: int) -> int:
-        """Drop superseded records of a key, a bounded number: the log comes by once for each of them."""
+        """Drop a bounded number of a key's obsolete records. The change log revisits the key for the rest."""
         history = self._histories.get(key)
         if history is None:
             return 0
@@ -422,27 +424,27 @@ class Store:
                 self._keys.forget(key)
         return place
 
-    # ---- the disk
+    # ---- persistence
 
     def take_fresh(self) -> tuple[list[Record], list[Record]]:
-        """The records that came, in order, and those dropped since the last call (some may be in both)."""
+        """Return the records added (in order) and dropped since the last call. A record may be in both."""
         fresh, dropped = self.fresh, self.dropped
         self.fresh, self.dropped = [], []
         return fresh, dropped
 
     def settle(self, records: Iterable[Record]) -> None:
-        """These records, taken by ``take_fresh``, can be fetched from now on."""
+        """Mark records from ``take_fresh`` as persisted, so that their values can be evicted."""
         self.resident.settle(records)
 
-    # ---- whole states
+    # ---- loading
 
     def load(self, revision: int, compacted: int, records: Iterable[Record]) -> None:
-        """Become the store that ``records`` describe; only for an empty store.
+        """Load ``records`` into an empty store.
 
-        No single operation of it is long, so a thread that does this does not keep others from running.
+        No single operation holds the GIL for long, so this can run in a thread without starving others.
 
         Args:
-            records: of one key by age, as from ``records()``; what the compaction drops may be among them.
+            records: Oldest first for each key, as from ``records()``. Compacted records may be included.
         """
         assert not self._histories
         self.revision, self.compacted = revision, compacted

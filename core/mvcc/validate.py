@@ -1,7 +1,7 @@
-"""What is refused before it is proposed: pure functions of the request (and of two numbers for compaction).
+"""Stateless request validation. Each function returns an error or None.
 
-Each returns the error or None. They are asked by the member that got the request, so nothing malformed
-enters the log. Checks that need the state (is the lease there?) are made when the entry is applied.
+The member that receives a request validates it before proposing, so malformed requests never enter the log.
+Checks that depend on the state, such as whether a lease exists, run when the entry is applied.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _SORT_TARGETS = frozenset(rpc.RangeRequest.SortTarget.values())
 
 
 def check_range(request: rpc.RangeRequest) -> RpcError | None:
-    """A range needs a key, and a sort order and target that exist."""
+    """Require a key, and a valid sort order and target."""
     if not request.key:
         return rpc_errors.EMPTY_KEY
     if request.sort_order not in _SORT_ORDERS or request.sort_target not in _SORT_TARGETS:
@@ -28,7 +28,7 @@ def check_range(request: rpc.RangeRequest) -> RpcError | None:
 
 
 def check_put(request: rpc.PutRequest) -> RpcError | None:
-    """A put needs a key, and must not give what it asks to ignore."""
+    """Require a key, and reject a value or lease that the request also asks to ignore."""
     if not request.key:
         return rpc_errors.EMPTY_KEY
     if request.ignore_value and request.value:
@@ -39,23 +39,23 @@ def check_put(request: rpc.PutRequest) -> RpcError | None:
 
 
 def check_delete(request: rpc.DeleteRangeRequest) -> RpcError | None:
-    """A deletion needs a key."""
+    """Require a key."""
     return None if request.key else rpc_errors.EMPTY_KEY
 
 
 def check_compaction(revision: int, compacted: int, newest: int) -> RpcError | None:
-    """A compaction, and a history's hash, must be above the last one and not above the newest revision."""
+    """Require ``compacted < revision <= newest``, for a compaction or a history hash."""
     if revision <= compacted:
         return rpc_errors.COMPACTED
     return rpc_errors.FUTURE_REVISION if revision > newest else None
 
 
 def check_txn(request: rpc.TxnRequest, max_operations: int) -> RpcError | None:
-    """A transaction must be small enough, well formed throughout, and write no key twice.
+    """Check a transaction's size and operations, and that it writes no key twice.
 
     Args:
-        max_operations: most comparisons or operations in one list; what a level uses is missing to the
-            transactions nested in it.
+        max_operations: The maximum length of a list of comparisons or operations. Nested transactions get
+            what their parent leaves over.
     """
     error = _check_shape(request, max_operations)
     if error is None:
@@ -101,7 +101,7 @@ class _Writes:
 
     @classmethod
     def of(cls, operations: Sequence[rpc.RequestOp]) -> tuple[_Writes, RpcError | None]:
-        """Collect; the error is DUPLICATE_KEY when a key is put twice, or put and deleted."""
+        """Collect the writes. The error is DUPLICATE_KEY if a key is put twice, or both put and deleted."""
         writes = cls()
         for operation in operations:
             if operation.WhichOneof("request") == "request_delete_range":
@@ -136,5 +136,5 @@ class _Writes:
         return None
 
     def _deletes(self, key: bytes) -> bool:
-        """As etcd, which overlooks that a range up to a zero byte is unbounded and calls it empty."""
+        """Return whether ``key`` is deleted. Like etcd, treat an unbounded range (zero byte) as empty."""
         return any(start <= key < end if end else start == key for start, end in self.deletes)

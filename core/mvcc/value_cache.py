@@ -1,8 +1,8 @@
-"""Which wire forms of records are in memory, and how the others are read back.
+"""The cache of encoded values.
 
-A record's wire form, value included, is in memory until the record is on disk (``settle``). After that the
-newest ones are kept up to a bound, and older ones are read back when somebody wants them. Without a disk
-nothing is ever dropped.
+A record's encoded value stays in memory until the record is persisted (``settle``). After that, the newest
+values are cached up to a size limit and older ones are read from disk on demand. Without a backend, nothing
+is evicted.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from .record import Record, drop_data, restore_data
 
 __all__ = ["RESIDENT_BYTES", "Fetch", "FetchAll", "ValueCache"]
 
-#: Wire forms that are on disk, too, are kept in memory up to so many bytes.
+#: The default cache size in bytes. Only persisted values count toward it.
 RESIDENT_BYTES = 64 << 20
 
-#: Reads the wire form of the record with this ``mod_revision`` and ``sub`` back from disk.
+#: Reads from disk the encoded value of the record with this ``mod_revision`` and ``sub``.
 Fetch: TypeAlias = Callable[[int, int], bytes]
 
-#: Reads the wire forms of many records back, in their order: neighbours on disk cost one look.
+#: Reads the encoded values of many records, in order. Records in one chunk share a lookup.
 FetchAll: TypeAlias = Callable[[Sequence[Record]], list[bytes]]
 
 
@@ -36,7 +36,7 @@ def _none_on_disk(records: Sequence[Record]) -> list[bytes]:
 
 
 class ValueCache:
-    """The wire forms of one store's records. ``limit`` is in bytes of those that are on disk, too."""
+    """The encoded values of one store's records. ``limit`` bounds the persisted ones, in bytes."""
 
     __slots__ = ("_bytes", "_records", "fetch", "fetch_all", "limit")
 
@@ -44,7 +44,7 @@ class ValueCache:
         self.fetch: Fetch = _no_disk
         self.fetch_all: FetchAll = _none_on_disk
         self.limit = RESIDENT_BYTES
-        self._records: deque[Record] = deque()  # on disk and in memory, by age
+        self._records: deque[Record] = deque()  # persisted and cached, oldest first
         self._bytes = 0
 
     def data_of(self, record: Record, *, keep: bool = True) -> bytes:
@@ -70,7 +70,7 @@ class ValueCache:
         return found  # type: ignore[return-value]  # no None in it
 
     def recall(self, records: Sequence[Record], limit: int) -> None:
-        """Have wire forms in memory again: of so many of the first records as make about ``limit`` bytes."""
+        """Load the values of the first ``records`` into the cache, up to about ``limit`` bytes."""
         size = place = 0
         batch = FIRST_BATCH
         while place < len(records) and size < limit:
@@ -87,7 +87,7 @@ class ValueCache:
             batch = next_batch(len(part), read)
 
     def settle(self, records: Iterable[Record]) -> None:
-        """These records are on disk: keep them, and drop the wire forms of the oldest beyond the bound."""
+        """Add persisted records to the cache, and evict the oldest values beyond the limit."""
         resident, size = self._records, self._bytes
         for record in records:
             resident.append(record)

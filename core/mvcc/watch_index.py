@@ -1,8 +1,8 @@
-"""Which watchers does a key concern? An index of watched keys and ranges.
+"""An index from keys to the watchers whose ranges contain them.
 
-Nearly all watched ranges are single keys or prefixes. Single keys are found by a dictionary look-up;
-prefixes by one look-up for each length of prefix in use; whatever ranges are left are tried one by one.
-Watchers of one range are kept and returned in the order in which they were added.
+Almost all watched ranges are single keys or prefixes. A single key takes one dict lookup, prefixes take one
+lookup per prefix length in use, and other ranges are scanned linearly. The watchers of one range are returned
+in insertion order.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ class WatchIndex(Generic[W]):
         self._keys: dict[bytes, dict[W, None]] = {}
         self._prefixes: dict[bytes, dict[W, None]] = {}
         self._ranges: dict[tuple[bytes, bytes | None], dict[W, None]] = {}
-        self._sizes: dict[int, int] = {}  # length of prefix -> how many prefixes
+        self._sizes: dict[int, int] = {}  # prefix length -> number of prefixes
 
     def add(self, start: bytes, end: bytes | None, watcher: W) -> None:
-        """Watch [start, end); a watcher may be added once for one range."""
+        """Add a watcher for [start, end). A watcher may be added only once per range."""
         if end == start + b"\0":
             self._keys.setdefault(start, {})[watcher] = None
         elif end is not None and end == _end_of_prefix(start):
@@ -39,7 +39,7 @@ class WatchIndex(Generic[W]):
             self._ranges.setdefault((start, end), {})[watcher] = None
 
     def remove(self, start: bytes, end: bytes | None, watcher: W) -> None:
-        """Stop watching; nothing happens when the watcher was not added for this range."""
+        """Remove a watcher from a range. Do nothing if it is not registered for that range."""
         if end == start + b"\0":
             _drop(self._keys, start, watcher)
         elif end is not None and end == _end_of_prefix(start):
@@ -51,7 +51,7 @@ class WatchIndex(Generic[W]):
             _drop(self._ranges, (start, end), watcher)
 
     def matching(self, key: bytes) -> list[W]:
-        """The watchers whose range holds ``key``."""
+        """Return the watchers whose range contains ``key``."""
         found = list(self._keys.get(key, ()))
         for size in self._sizes:
             watchers = self._prefixes.get(key[:size])
@@ -70,7 +70,7 @@ K = TypeVar("K", bound=Hashable)
 
 
 def _drop(table: dict[K, dict[W, None]], place: K, watcher: W) -> bool:
-    """Remove a watcher; True when it was the last of its range."""
+    """Remove a watcher. Return True if it was the last one for its range."""
     watchers = table.get(place)
     if watchers is None or watcher not in watchers:
         return False
@@ -82,6 +82,6 @@ def _drop(table: dict[K, dict[W, None]], place: K, watcher: W) -> bool:
 
 
 def _end_of_prefix(prefix: bytes) -> bytes | None:
-    """The first key after all keys with this prefix; None when there is no such key."""
+    """Return the first key after all keys with this prefix, or None if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes((stem[-1] + 1,)) if stem else None

@@ -1,9 +1,9 @@
-"""What one write request sees and does: the store, and on top of it the events it has made so far.
+"""A write transaction: a view of the store with the request's pending writes on top.
 
-A draft never touches the store. Puts and deletions become events of the next revision, later reads of the
-same request see them, and at the end ``delta()`` is handed to ``Store.advance``; or the draft is forgotten,
-and nothing has happened. Whatever may visit many keys takes several steps; all of them see the revision that
-was the newest when the draft was made, if that is pinned.
+A ``WriteTxn`` never modifies the store. Puts and deletions become events of the next revision, which later
+reads in the same request observe. To commit, pass ``delta()`` to ``Store.advance``; to abort, discard the
+object. Operations on many keys run in steps. All steps read the revision at which the transaction started,
+provided that the caller has pinned it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ["WriteTxn"]
 
 
 class WriteTxn:
-    """A view with writes pending. Has the reading methods of ``Store`` that requests need."""
+    """A view of the store with pending writes. It implements the read methods that requests need."""
 
     __slots__ = ("_base", "_changed", "_events", "_unknown", "compacted", "store")
 
@@ -30,31 +30,31 @@ class WriteTxn:
         self.compacted = store.compacted
         self._events: list[Event] = []
         self._changed: dict[bytes, Record] = {}
-        self._unknown: list[bytes] | None = None  # the keys written that the store does not know; None: ask
+        self._unknown: list[bytes] | None = None  # written keys without history in the store; None: recompute
 
     @property
     def revision(self) -> int:
-        """The revision reads see: the next one as soon as something was written."""
+        """The revision that reads observe: the next one after the first write."""
         return self._base + (1 if self._events else 0)
 
     @property
     def size(self) -> int:
-        """How many events it has made."""
+        """The number of pending events."""
         return len(self._events)
 
     def delta(self) -> Delta:
-        """What was written."""
+        """Return the pending events."""
         return tuple(self._events)
 
     def latest(self, key: bytes) -> Record | None:
-        """The key's record, own writes included; None when it does not exist."""
+        """Return the key's record, including pending writes, or None if the key does not exist."""
         record = self._changed.get(key)
         if record is not None:
             return record if record.version else None
         return self.store.at(key, self._base)
 
     def select(self, start: bytes, end: bytes | None, revision: int, limit: int = 0) -> list[Record]:
-        """As ``Store.select``; at the newest revision own writes are seen."""
+        """Like ``Store.select``. The newest revision includes pending writes."""
         if not self._events or revision < self.revision:
             return self.store.select(start, end, revision, limit)
         merged = {record.key: record for record in self.store.select(start, end, self._base)}
@@ -65,38 +65,38 @@ class WriteTxn:
         return records[:limit] if limit else records
 
     def count(self, start: bytes, end: bytes | None, revision: int) -> int:
-        """As ``Store.count``; at the newest revision own writes are seen."""
+        """Like ``Store.count``. The newest revision includes pending writes."""
         if not self._events or revision < self.revision:
             return self.store.count(start, end, revision)
         return len(self.select(start, end, revision))
 
     def data_of(self, record: Record, *, keep: bool = True) -> bytes:
-        """As ``Store.data_of``."""
+        """See ``Store.data_of``."""
         return self.store.data_of(record, keep=keep)
 
     def data_of_all(self, records: Sequence[Record]) -> list[bytes]:
-        """As ``Store.data_of_all``."""
+        """See ``Store.data_of_all``."""
         return self.store.data_of_all(records)
 
-    # ---- reading over several turns
+    # ---- incremental reads
 
     @property
     def settled(self) -> bool:
-        """As ``Store.settled``: false once something was written, here or in the store."""
+        """Like ``Store.settled``, but false after any write to this transaction or the store."""
         return not self._events and self.store.settled and self.store.revision == self._base
 
     def span(self, start: bytes, end: bytes | None) -> int:
-        """As ``Store.span``, own writes included; may count a little too much."""
+        """Like ``Store.span``, including pending writes. May overestimate slightly."""
         return self.store.span(start, end) + len(self._keys_unknown())
 
     def keys_from(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
-        """As ``Store.keys_from``, own writes included."""
+        """Like ``Store.keys_from``, including pending writes."""
         keys = self.store.keys_from(start, end, limit)
         mine = [key for key in self._keys_unknown() if start <= key and (end is None or key < end)]
         return list(islice(merge(keys, mine), limit)) if mine else keys
 
     def of_keys(self, keys: Iterable[bytes], revision: int) -> list[Record]:
-        """As ``Store.of_keys``; at the newest revision own writes are seen."""
+        """Like ``Store.of_keys``. The newest revision includes pending writes."""
         if not self._events:
             return self.store.of_keys(keys, revision)
         if revision < self.revision:
@@ -106,10 +106,10 @@ class WriteTxn:
         return [record for record in found if record is not None and record.version]
 
     def pin(self, revision: int) -> None:
-        """Nothing: who lets the store be compacted while a draft is in use has pinned all that it sees."""
+        """Do nothing. If compaction can run during the transaction, the caller already holds a pin."""
 
     def unpin(self, revision: int) -> None:
-        """Nothing, as ``pin``."""
+        """Do nothing; see ``pin``."""
 
     def _keys_unknown(self) -> list[bytes]:
         if self._unknown is None:
@@ -120,7 +120,7 @@ class WriteTxn:
     # ---- writing
 
     def put(self, key: bytes, value: bytes, lease: int) -> Record | None:
-        """Write a key; the record it replaces."""
+        """Write a key and return the record that it replaces, if any."""
         previous = self.latest(key)
         revision = self._base + 1
         if previous is None:
@@ -140,7 +140,7 @@ class WriteTxn:
         return previous
 
     def delete_range(self, start: bytes, end: bytes | None) -> Steps[list[Record]]:
-        """Delete every key in [start, end); the records that went, by key."""
+        """Delete every key in [start, end) and return the deleted records, sorted by key."""
         if self.span(start, end) <= PAGE_KEYS:
             gone = self.select(start, end, self.revision)
             self._delete_all(gone)
@@ -157,7 +157,7 @@ class WriteTxn:
             yield
 
     def delete(self, record: Record) -> None:
-        """Delete the key whose present record this is."""
+        """Delete the key whose current record is ``record``."""
         self._write(make_tombstone(record.key, self._base + 1, len(self._events)), record)
 
     def _delete_all(self, records: Iterable[Record]) -> None:

@@ -1,12 +1,12 @@
-"""How a configuration change takes effect: when its entry is applied.
+"""Apply-time configuration changes.
 
-The paper switches as soon as an entry is in the log; here, as in etcd, when the state machine has applied
-it, so that the state machine has its say and a configuration never has to be taken back. What makes that
-safe: one change at a time (``proposals``), and no campaign by a node that knows a change to be committed
-and has not applied it (``election.may_campaign``, bug campaign-with-unapplied-conf).
+The paper switches configurations when the entry is appended. Like etcd, this implementation switches when the
+entry is applied, so the state machine can reject a change and a configuration is never rolled back. Two rules
+make that safe: only one change may be pending (``proposals``), and a node does not campaign while it has a
+committed but unapplied change (``election.may_campaign``, bug campaign-with-unapplied-conf).
 
-A leader begins to replicate to a new member at once and forgets a removed one. A leader that is removed
-itself, or demoted, has by then committed that change, and steps down.
+A leader immediately starts replicating to an added member and stops tracking a removed one. A leader that is
+removed or demoted has already committed that change, and steps down.
 
 Source: Ongaro and Ousterhout 2014, section 6; thesis 4.2.1 and 4.2.2.
 """
@@ -24,7 +24,7 @@ __all__ = ["applied", "joined"]
 
 
 def applied(state: RaftState, event: Applied, duty: EffectsBuilder) -> RaftState:
-    """The state machine has applied the log up to an entry: the changes among it take effect."""
+    """Advance lastApplied and activate the configuration changes among the newly applied entries."""
     if event.index <= state.applied_index or state.installing is not None:
         return state
     assert event.index <= state.released_index, (event.index, state.released_index)
@@ -60,7 +60,7 @@ def _take_effect(state: RaftState, entry: Entry, duty: EffectsBuilder) -> RaftSt
 
 
 def _led_on(state: RaftState, leadership: Leadership, index: int, duty: EffectsBuilder) -> RaftState:
-    """The leader counts with, and replicates to, the members of the new configuration."""
+    """Update the leader's progress tracking and quorums for the new configuration."""
     known = {peer.node_id: peer for peer in leadership.progress}
     next_index = max(state.log.last_index, state.log.base_index + 1)
     progress = tuple(
@@ -76,10 +76,10 @@ def _led_on(state: RaftState, leadership: Leadership, index: int, duty: EffectsB
 
 
 def joined(member: int, next_index: int, session: int) -> Progress:
-    """A member that joins under this leader by the entry ``session``.
+    """Return the initial progress of a member that the entry at index ``session`` added under this leader.
 
-    It counts as heard, so that it has the time of one quorum check to answer. The session keeps answers of an
-    earlier life of the same id from being believed (bug ack-from-old-session).
+    The member starts as active, which gives it one CheckQuorum interval to respond. The session lets the
+    leader discard responses from an earlier incarnation with the same id (bug ack-from-old-session).
     """
     return Progress(member, 0, next_index, session=session, active=True)
 

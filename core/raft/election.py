@@ -1,12 +1,12 @@
-"""Elections: who campaigns, who gets a vote, who becomes leader, and when a leader gives up.
+"""Leader election, with PreVote and CheckQuorum.
 
-A node that hears no leader for its timeout first asks whether it could win (pre-vote), so that a node
-which was cut off does not raise everybody's term when it returns. A node that heard a leader within the
-smallest election timeout refuses to help replace it, and a leader that hears no majority for as long steps
-down; together these two keep a leader that works, and end one that does not.
+When its election timeout elapses, a node first checks whether it could win (PreVote), so a partitioned node
+does not force a new term when it rejoins. A node that heard from a leader within the minimum election timeout
+rejects RequestVote. A leader that has not heard from a quorum for that long steps down (CheckQuorum).
+Together, these rules keep a working leader in place and remove an isolated one.
 
-A candidate asks for votes only after its own vote is durable, and a vote is told only after it is durable:
-otherwise a crash would let a node vote twice in one term.
+A candidate sends RequestVote only after its own vote is durable, and a voter responds only after votedFor is
+durable. Otherwise a crash could let a node vote twice in one term.
 
 Source: Ongaro and Ousterhout 2014, sections 5.2 and 5.4.1; thesis 4.2.3, 6.2 and 9.6.
 """
@@ -42,7 +42,7 @@ __all__ = [
 
 
 def tick(state: RaftState, event: Tick, duty: EffectsBuilder) -> RaftState:
-    """Let one tick pass: a leader sends heartbeats, anybody else comes closer to a campaign (5.2)."""
+    """Advance time by one tick: the heartbeat timer of a leader, otherwise the election timer (5.2)."""
     if state.lease_guard:
         state = replace(state, lease_guard=state.lease_guard - 1)
     if state.leadership is not None:
@@ -84,7 +84,7 @@ def _leader_tick(state: RaftState, leadership: Leadership, duty: EffectsBuilder)
 
 
 def _quorum_heard(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> bool:
-    """Whether the leader has heard a majority since it last asked itself (check-quorum, thesis 6.2)."""
+    """Return whether a quorum has responded since the last check (CheckQuorum, thesis 6.2)."""
     node_id = state.config.node_id
     heard = [peer.node_id for peer in leadership.progress if peer.active or peer.node_id == node_id]
     if quorum.vote_result(state.configuration, heard) == VoteResult.WON:
@@ -94,10 +94,10 @@ def _quorum_heard(state: RaftState, leadership: Leadership, duty: EffectsBuilder
 
 
 def become_follower(state: RaftState, term: int, leader_id: int, duty: EffectsBuilder) -> RaftState:
-    """Follow ``leader_id`` (0: nobody) in ``term`` (>= the current one; 5.1); what a leader had is dropped.
+    """Become a follower of ``leader_id`` (0 if unknown) in ``term`` (>= currentTerm; 5.1).
 
-    The election timer starts anew only when there is a leader to wait for, or when a leader steps down:
-    a candidate that cannot win must not keep others from campaigning.
+    Leader state is dropped. The election timer is reset only if a leader is known or this node steps down, so
+    a candidate that cannot win does not prevent others from campaigning.
     """
     if state.leadership is not None:
         read_index.drop(state, state.leadership, duty)
@@ -118,10 +118,10 @@ def become_follower(state: RaftState, term: int, leader_id: int, duty: EffectsBu
 
 
 def may_campaign(state: RaftState) -> str:
-    """Why this node may not campaign: a rule, or "" when it may.
+    """Return the rule that forbids this node to campaign, or "" if it may.
 
-    A node that has not applied a committed change would count the votes of a configuration whose successor
-    may already decide without it (bug campaign-with-unapplied-conf).
+    A node with a committed but unapplied change would count votes in a configuration that may already be
+    superseded (bug campaign-with-unapplied-conf).
     """
     node_id = state.config.node_id
     if node_id not in state.configuration.voters and node_id not in state.configuration.outgoing:
@@ -134,21 +134,21 @@ def may_campaign(state: RaftState) -> str:
 
 
 def on_timeout_now(state: RaftState, message: TimeoutNow, duty: EffectsBuilder) -> RaftState:
-    """The leader hands over: campaign at once, without pre-vote (thesis 3.10)."""
+    """Handle a leadership transfer: campaign immediately, without PreVote (thesis 3.10)."""
     return campaign(state, duty, forced=True)
 
 
 def campaign(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> RaftState:
-    """The timeout has passed: ask for pre-votes (thesis 9.6), or for votes when pre-vote is off (5.2).
+    """Start an election: with PreVote (thesis 9.6) if it is enabled, otherwise with RequestVote (5.2).
 
     Args:
-        forced: the leader itself asked for it: ask for votes at once, and of those who still hear it.
+        forced: The leader requested it. Skip PreVote and bypass the voters' check for a live leader.
     """
     node_id = state.config.node_id
     rule = may_campaign(state)
     if rule:
         duty.refuse(rule)
-        if forced:  # the leader goes on, so it stays known
+        if forced:  # the current leader stays in place, so keep leader_id
             return state
         return replace(state, election_elapsed=0, leader_id=0)
     campaigns = state.campaigns + 1
@@ -173,7 +173,7 @@ def _won_alone(state: RaftState) -> bool:
 
 
 def _stand(state: RaftState, duty: EffectsBuilder, *, forced: bool = False) -> RaftState:
-    """Raise the term, vote for ourselves, and ask everybody else (5.2)."""
+    """Increment currentTerm, vote for self, and send RequestVote to the other voters (5.2)."""
     node_id = state.config.node_id
     term = state.current_term + 1
     state = replace(
@@ -216,20 +216,20 @@ def _vote_requests(
 
 
 def protects_leader(state: RaftState) -> bool:
-    """Whether a leader was heard so lately that nobody may be helped to replace it (thesis 4.2.3)."""
+    """Return whether this node must reject votes because it recently heard from a leader (thesis 4.2.3)."""
     heard = state.leader_id != 0 and state.election_elapsed < state.config.election_ticks
     return (state.config.check_quorum and heard) or leader_lease.promises_kept(state)
 
 
 def log_up_to_date(log: Log, last_log_index: int, last_log_term: int) -> bool:
-    """Whether a log that ends so is at least as up to date as ``log`` (5.4.1): last terms, then length."""
+    """Return whether the candidate's log is at least as up to date as ``log`` (5.4.1)."""
     if last_log_term != log.last_term:
         return last_log_term > log.last_term
     return last_log_index >= log.last_index
 
 
 def may_vote(state: RaftState, request: VoteRequest) -> bool:
-    """Whether this node's vote is still free for that candidate (5.2); a pre-vote binds nobody (9.6)."""
+    """Return whether votedFor allows a vote for this candidate (5.2). A pre-vote is not binding (9.6)."""
     if request.pre_vote and request.term > state.current_term:
         return True
     if state.voted_for == request.sender:
@@ -238,12 +238,12 @@ def may_vote(state: RaftState, request: VoteRequest) -> bool:
 
 
 def answer_vote(duty: EffectsBuilder, reply: VoteReply) -> None:
-    """Tell a granted vote, but only once term and vote are durable (figure 2, "persistent state")."""
+    """Send a granted vote once currentTerm and votedFor are durable (figure 2, "Persistent state")."""
     duty.send_after_persist += (reply,)
 
 
 def vote_refusal(state: RaftState, request: VoteRequest, rule: str) -> VoteReply:
-    """No, with our own term, and with what we know to be committed."""
+    """Build a vote rejection that carries currentTerm and commitIndex."""
     return VoteReply(
         sender=state.config.node_id,
         to=request.sender,
@@ -257,18 +257,19 @@ def vote_refusal(state: RaftState, request: VoteRequest, rule: str) -> VoteReply
 
 
 def refuse_vote(state: RaftState, request: VoteRequest, rule: str, duty: EffectsBuilder) -> None:
-    """Answer no at once: a refusal promises nothing, so it need not wait for the disk."""
+    """Reject a vote immediately. A rejection promises nothing, so it need not wait for fsync."""
     duty.refuse(rule, f"candidate {request.sender} in term {request.term}")
     duty.send += (vote_refusal(state, request, rule),)
 
 
 def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: EffectsBuilder) -> RaftState:
-    """Learn from a candidate, or from who refuses one, what is committed; true whatever the terms.
+    """Learn commitIndex from a RequestVote or its rejection. This is safe regardless of the terms.
 
-    A configuration counts once it is applied, so whoever must give or get the decisive vote may not know yet
-    that it must. A leader that commits its own removal and is cut off would refuse its only successor for
-    ever; a lone voter that has just taken in a second one would be refused by that one, which still takes
-    itself for a learner, if its log is longer. A change learnt so is applied before anybody stands here.
+    A configuration takes effect at apply time, so the node that must cast or receive the deciding vote may
+    not know about it yet. Without this, a leader that commits its own removal and is then partitioned would
+    reject its only successor forever. Likewise, a single voter that just added a second one would be rejected
+    by that node if it has a longer log and still considers itself a learner. A node applies a change learned
+    this way before it campaigns.
     """
     if message.commit_index <= state.commit_index:
         return state
@@ -282,7 +283,7 @@ def hear_commit(state: RaftState, message: VoteRequest | VoteReply, duty: Effect
 
 
 def on_vote_request(state: RaftState, request: VoteRequest, duty: EffectsBuilder) -> RaftState:
-    """Grant or refuse a vote or pre-vote (figure 2, RequestVote); the request's term is not below ours."""
+    """Grant or reject a vote or pre-vote (figure 2, RequestVote). The request's term is >= currentTerm."""
     if leader_lease.promises_kept(state) and not request.forced:  # thesis 6.4.1
         refuse_vote(state, request, "vote/leader-alive", duty)
         return state
@@ -307,7 +308,7 @@ def on_vote_request(state: RaftState, request: VoteRequest, duty: EffectsBuilder
 
 
 def on_vote_reply(state: RaftState, reply: VoteReply, duty: EffectsBuilder) -> RaftState:
-    """Count a vote; a majority makes a pre-candidate stand and a candidate lead (5.2)."""
+    """Count a vote. With a quorum, a pre-candidate becomes a candidate and a candidate a leader (5.2)."""
     asked = Role.PRE_CANDIDATE if reply.pre_vote else Role.CANDIDATE
     if state.role != asked:
         duty.refuse("message/late-reply", f"vote of {reply.sender} in term {reply.term}")
@@ -331,10 +332,10 @@ def on_vote_reply(state: RaftState, reply: VoteReply, duty: EffectsBuilder) -> R
 
 
 def become_leader(state: RaftState, duty: EffectsBuilder) -> RaftState:
-    """Lead the current term: nothing is known about the others' logs; begin with an empty entry.
+    """Become leader of the current term, initialize nextIndex and matchIndex, and append a no-op entry.
 
-    The empty entry is what lets a leader commit (5.4.2), and so serve reads (thesis 6.4), without waiting
-    for a client.
+    The no-op lets the leader commit in its own term (5.4.2), and therefore serve reads (thesis 6.4), without
+    waiting for a client write.
     """
     node_id = state.config.node_id
     next_index = state.log.last_index + 1

@@ -1,8 +1,8 @@
-"""Replication as a follower does it: accepting entries, repairing conflicts, learning what is committed.
+"""The follower's side of log replication: AppendEntries, conflict repair and commitIndex.
 
-An append is accepted when the entry before it agrees; then everything before agrees, too. What conflicts is
-replaced, what is there already stays. The acknowledgement proves agreement up to the request's own last
-entry, no further, and leaves only when that is durable.
+A follower accepts AppendEntries if its log has prevLogTerm at prevLogIndex; by the Log Matching Property, all
+earlier entries then match too. It replaces conflicting entries and keeps the ones that it already has. The
+acknowledgment covers only the request's last entry, and is sent only when that entry is durable.
 
 Source: Ongaro and Ousterhout 2014, section 5.3.
 """
@@ -28,13 +28,13 @@ __all__ = [
 
 
 def reconcile(log: Log, request: AppendRequest) -> tuple[Log, tuple[Entry, ...]]:
-    """Make ``log`` agree with the request's entries; the entry before them agrees already.
+    """Merge the request's entries into ``log``, which already matches at prevLogIndex.
 
-    Entries we have are skipped; only a real conflict truncates, since an old request that arrives late must
-    not cut off what came after it (5.3, and "delete" in figure 2; bug truncate-without-conflict).
+    Existing entries are skipped. Only a real conflict truncates the log, because a delayed request must not
+    remove later entries (5.3 and figure 2; bug truncate-without-conflict).
 
     Returns:
-        The new log, and those entries that were appended to it.
+        The new log and the entries that were appended.
     """
     entries = request.entries
     if not entries:
@@ -49,22 +49,22 @@ def reconcile(log: Log, request: AppendRequest) -> tuple[Log, tuple[Entry, ...]]
 
 
 def acknowledged_index(request: AppendRequest, log: Log) -> int:
-    """What an accepted request proves (5.3): agreement up to its own last entry, whatever ``log`` holds."""
+    """Return the matchIndex that an accepted request proves: its last entry, not that of ``log`` (5.3)."""
     return request.prev_log_index + len(request.entries)
 
 
 def commit_told(request: AppendRequest) -> int:
-    """How far an accepted request lets a follower commit: not beyond what it proves (figure 2)."""
+    """Return min(leaderCommit, index of the last new entry), as in figure 2."""
     return min(request.leader_commit, request.prev_log_index + len(request.entries))
 
 
 def acknowledge(duty: EffectsBuilder, reply: AppendReply) -> None:
-    """Tell the leader that entries are held, but only once they are durable (figure 2)."""
+    """Send the acknowledgment once the entries are durable (figure 2)."""
     duty.send_after_persist += (reply,)
 
 
 def on_append_request(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> RaftState:
-    """Accept the leader's entries if the one before them agrees; else tell where logs may agree (5.3)."""
+    """Handle AppendEntries: accept it if prevLogIndex matches, otherwise reject it with a hint (5.3)."""
     log = state.log
     prev = request.prev_log_index
     if state.installing is not None:
@@ -87,8 +87,8 @@ def on_append_request(state: RaftState, request: AppendRequest, duty: EffectsBui
         first = fresh[0].index
         if first <= state.commit_index:
             raise Corruption(
-                f"leader {request.sender:x} of term {request.term} wants to replace entry {first}, but this "
-                f"node has committed up to {state.commit_index}"
+                f"leader {request.sender:x} of term {request.term} tried to replace entry {first}, but "
+                f"this node has committed up to {state.commit_index}"
             )
         if first <= log.last_index:
             conflict_term = state.current_term
@@ -116,10 +116,10 @@ def on_append_request(state: RaftState, request: AppendRequest, duty: EffectsBui
 
 
 def learn_commit(state: RaftState, index: int, term: int) -> RaftState:
-    """Somebody has committed entry ``index`` of ``term``: if this log holds it, it holds all before it, too.
+    """Advance commitIndex to ``index`` if the log has an entry of ``term`` there; otherwise do nothing.
 
-    True whatever the terms of the two nodes (figure 3, log matching and leader completeness). A log without
-    that entry learns nothing.
+    The caller knows that this entry is committed. By Log Matching and Leader Completeness (figure 3), this is
+    safe regardless of the two nodes' current terms.
     """
     if index <= state.commit_index or state.log.term_at(index) != term:
         return state
@@ -127,7 +127,7 @@ def learn_commit(state: RaftState, index: int, term: int) -> RaftState:
 
 
 def _acknowledge_committed(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> None:
-    """What a snapshot stands for is committed, so the leader has it, too (figure 3, leader completeness)."""
+    """Acknowledge commitIndex. Compacted entries are committed, so the leader has them too (figure 3)."""
     acknowledge(
         duty,
         AppendReply(
@@ -161,19 +161,20 @@ def _refuse_append(state: RaftState, request: AppendRequest, duty: EffectsBuilde
 
 
 def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, duty: EffectsBuilder) -> RaftState:
-    """The leader is alive, and has committed an entry that this node has confirmed (figure 3, log matching).
+    """Handle a heartbeat, whose leaderCommit is an entry that this member has acknowledged.
 
-    Whoever holds that very entry commits up to it. Whoever does not holds less than was confirmed: by this
-    node, whose disk has lost it, or by an earlier life of it, before it was removed, wiped and added again.
-    So it asks the leader, which knows by the session, before it blames its disk.
+    If the log has that exact entry, commit up to it (figure 3, Log Matching). Otherwise either the disk lost
+    an acknowledged entry, or an earlier incarnation acknowledged it before the member was removed, wiped and
+    added again. The leader can distinguish these cases by the session, so the follower asks it before
+    reporting corruption.
     """
     commit = request.leader_commit
     lacks = commit > state.commit_index and state.log.term_at(commit) != request.commit_term
     if lacks and request.lost and state.asked == (request.session, commit):
         raise Corruption(
-            f"leader {request.sender:x} of term {request.term} has seen this node confirm entry {commit} of "
-            f"term {request.commit_term}, but {_instead(state.log, commit)}: durable entries were lost "
-            "(an old copy was put back, or the disk did not keep what it had synced)"
+            f"this node acknowledged entry {commit} of term {request.commit_term} to leader "
+            f"{request.sender:x} of term {request.term}, but {_instead(state.log, commit)}: durable "
+            "entries were lost (an old copy of the data was restored, or the disk lost synced writes)"
         )
     if lacks or not request.quiet:
         duty.send += (
@@ -193,7 +194,7 @@ def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, duty: Effe
 
 
 def _instead(log: Log, index: int) -> str:
-    """What a log holds at a place where it should hold something else."""
+    """Describe what the log has at ``index`` instead of the expected entry."""
     if index > log.last_index:
         return f"its log ends at {log.last_index}"
-    return f"its log holds one of term {log.term_at(index)} there"
+    return f"its log has an entry of term {log.term_at(index)} at that index"

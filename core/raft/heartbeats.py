@@ -1,10 +1,10 @@
-"""What a heartbeat tells its receiver: how far the log that it has confirmed is committed.
+"""The commit index that a heartbeat carries: min(commitIndex, the follower's matchIndex), with its term.
 
-Index and term name an entry, and an entry stands for all before it (figure 3, log matching): whoever holds
-that very entry may commit up to it, from whatever time the heartbeat is, and whatever its receiver has been
-through since. Whoever does not hold it has lost it, or had confirmed it in an earlier life.
+An index and a term identify an entry and all entries before it (figure 3, Log Matching). A follower that has
+this exact entry may commit up to it, however old the heartbeat is. A follower that does not have it either
+lost it or acknowledged it in an earlier incarnation.
 
-Source: Ongaro and Ousterhout 2014, section 5.3 and figure 3; thesis 6.4 for the read round.
+Source: Ongaro and Ousterhout 2014, section 5.3 and figure 3; thesis 6.4 for ReadIndex rounds.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ["heartbeat_to", "known_commit"]
 
 
 def known_commit(state: RaftState, peer: Progress) -> int:
-    """The last committed entry that a member has confirmed; 0: the leader has no such entry (any more)."""
+    """Return min(commitIndex, matchIndex) for ``peer``, or 0 if that entry has been compacted."""
     told = peer.match_index if peer.match_index < state.commit_index else state.commit_index
     return told if told >= state.log.base_index else 0
 
@@ -31,12 +31,12 @@ def heartbeat_to(
     quiet: bool = False,
     lost: bool = False,
 ) -> HeartbeatRequest:
-    """A heartbeat that tells ``commit``: 0, or an entry of the leader's log (or its base).
+    """Build a heartbeat with leaderCommit ``commit``: 0, an index in the leader's log, or its base.
 
     Args:
-        context: the read round that the answer confirms; 0: none.
-        quiet: no answer is wanted.
-        lost: the member has asked, and it is true: it has confirmed ``commit`` in this life.
+        context: The ReadIndex round that the response confirms; 0 for none.
+        quiet: The follower should not respond.
+        lost: Confirms that the follower acknowledged ``commit`` in this session and has lost it.
     """
     return HeartbeatRequest(
         sender=state.config.node_id,

@@ -1,12 +1,11 @@
-"""The first state of a node's life, from what its disk holds.
+"""Build a node's initial Raft state from its persisted state.
 
-What the disk may have forgotten is the commit index, and with it that a configuration change was committed.
-That matters: a node that campaigns under an old configuration while a newer one has been committed could
-win beside the true leader (bug campaign-with-unapplied-conf). But a leader proposes a change only when it
-has applied the one before, so whoever holds two changes knows that the first is committed, and a node that
-restarts counts it so.
+The persisted commitIndex may be stale, so a node may have forgotten that a configuration change was
+committed. If it campaigned under the old configuration, it could be elected alongside the real leader (bug
+campaign-with-unapplied-conf). However, a leader proposes a change only after applying the previous one. If
+the log has two changes, the first is therefore committed, and a restarting node treats it so.
 
-Source: Ongaro and Ousterhout 2014, figure 2 ("persistent state") and section 7; thesis 4.1.
+Source: Ongaro and Ousterhout 2014, figure 2 ("Persistent state") and section 7; thesis 4.1.
 """
 
 from __future__ import annotations
@@ -29,25 +28,25 @@ def restart(
     *,
     base_term: int = 0,
 ) -> RaftState:
-    """The state of a node that starts with what its disk holds; all of it counts as durable.
+    """Return the state of a node that starts from disk. All arguments are assumed to be durable.
 
-    A node that starts for the first time passes ``HardState()``.
+    Pass ``HardState()`` for a node's first start.
 
     Args:
-        entries: the log: from index 1 on, or from any index up to the snapshot's successor. Entries that
-            the snapshot stands for are kept for members that lag; a log that does not agree with the
-            snapshot is from before it was installed, and is forgotten.
-        applied: what the state machine has already applied; nothing up to there is handed out again.
-            Configuration changes between the snapshot and there count as made, so a state machine that
-            refuses changes must pass a snapshot at ``applied``.
-        snapshot: the newest durable state of the state machine, with the configuration in force there;
-            None: the log is whole, and the configuration is that of ``config``.
-        base_term: the term of the entry before ``entries``; 0: not known, so that the first of them only
-            serves as that entry.
+        entries: The log, starting at index 1 or at any index up to the snapshot's index + 1. Entries that the
+            snapshot covers are retained for lagging followers. A log that conflicts with the snapshot
+            predates its installation and is discarded.
+        applied: lastApplied. Entries up to this index are not delivered again. Configuration changes between
+            the snapshot and this index count as accepted, so a state machine that rejects changes must pass a
+            snapshot at ``applied``.
+        snapshot: The newest durable state of the state machine, with its configuration. If None, the log is
+            complete and the configuration comes from ``config``.
+        base_term: The term of the entry before ``entries``. If 0 (unknown), the first entry serves only as
+            the log's base.
 
     Raises:
-        ValueError: the log has a gap, or ends before ``applied``, or has a term above the current one: the
-            disk lost something that had been promised.
+        ValueError: The log has a gap, ends before ``applied``, or has a term above currentTerm. The disk has
+            lost durable data.
     """
     log = _log(entries, snapshot, base_term)
     if snapshot is not None:
@@ -77,7 +76,7 @@ def restart(
         applied_index=applied,
         election_timeout=election_timeout(config, hard_state.current_term, 0),
         snapshot=snapshot,
-        # An earlier life may have let a leader rely on it (see ``leases``).
+        # A leader's lease may still depend on the previous incarnation (see ``leader_lease``).
         lease_guard=config.election_ticks if config.read_only_lease else 0,
     )
 
@@ -98,10 +97,10 @@ def _log(entries: tuple[Entry, ...], snapshot: SnapshotMeta | None, base_term: i
 
 
 def _with_changes(configuration: Configuration, log: Log, first: int, last: int) -> Configuration:
-    """``configuration`` with the changes of the entries after ``first`` up to ``last``."""
+    """Apply the changes in the entries ``first + 1 .. last`` to ``configuration``."""
     for entry in log.changes(max(first, log.base_index) + 1, last):
         try:
             configuration = membership.changed(configuration, membership.decoded(entry.data))
         except membership.ImpossibleChange:
-            continue  # it was refused when it was applied, too
+            continue  # it was also rejected when it was first applied
     return configuration

@@ -1,20 +1,20 @@
-"""Leader leases: linearizable reads without asking a majority each time. An option (``read_only_lease``).
+"""Leader leases: linearizable reads without a quorum round trip. Optional (``read_only_lease``).
 
-Every heartbeat is a numbered round. When a majority has answered a round, each of those members has promised,
-from the moment it heard that heartbeat, to refuse its vote for ``election_ticks`` of its own ticks
-(``lease_guard``). So nobody else can lead before the first promise ends, and the leader may answer reads
-from its commit index until ``lease_ticks`` of its own ticks have passed since it *sent* the round.
+Every heartbeat is a numbered round. A follower that receives one promises to reject votes for
+``election_ticks`` of its own ticks (``lease_guard``). Once a quorum has acknowledged a round, no other node
+can be elected until the first of those promises expires. The leader may therefore serve reads at its
+commitIndex for ``lease_ticks`` of its own ticks after it *sent* the round.
 
-What this bears: any member's clock may run up to (election_ticks - 1) / lease_ticks times as fast as the
-leader's (1.8 with the defaults 10 and 5). What it does not bear: a leader that is not told of time that
-passes. A driver must let all ticks pass whose time has come before it lets anybody read; where the clock
-itself stands still, as in a suspended machine, only ReadIndex (``reads``) is safe.
+This tolerates a member whose clock runs up to (election_ticks - 1) / lease_ticks times as fast as the
+leader's (1.8 with the defaults 10 and 5). It does not tolerate a leader that misses ticks: the driver must
+deliver all due ticks before it serves a read. If the clock itself can stop, as on a suspended host, only
+ReadIndex (``read_index``) is safe.
 
-Three things end a lease before its time. A transfer of leadership asks voters to break their promise. A
-change of the configuration changes whose promises count. And a promise must outlive a crash: a node that
-starts refuses votes for an election timeout, in which it would not have campaigned anyway.
+Three cases need special handling. A leadership transfer lets voters ignore their promises, so it revokes the
+lease. A configuration change alters the quorum, so it resets the lease. A promise must survive a crash, so a
+restarted node rejects votes for one election timeout, during which it would not have campaigned anyway.
 
-Source: thesis 6.4.1, made safe against its own transfers (3.10) and restarts.
+Source: thesis 6.4.1, extended to be safe under leadership transfer (3.10) and restarts.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ __all__ = ["broken", "confirmed", "ended", "lease_ticks", "promises_kept", "tick
 
 
 def lease_ticks(config: Config) -> int:
-    """How many of its own ticks a leader may read after it sent a round that a majority answered."""
+    """Return the lease duration in leader ticks, measured from when the acknowledged round was sent."""
     return config.lease_ticks or max(1, config.election_ticks // 2)
 
 
 def valid(state: RaftState) -> bool:
-    """Whether this leader may answer a read from its commit index right now."""
+    """Return whether this leader holds a valid lease and may serve a read at its commitIndex."""
     lease = None if state.leadership is None else state.leadership.lease
     if lease is None or lease.broken or lease.start < 0:
         return False
@@ -41,24 +41,24 @@ def valid(state: RaftState) -> bool:
 
 
 def promises_kept(state: RaftState) -> bool:
-    """Whether some leader may still rely on this node's not voting."""
+    """Return whether a leader's lease may still depend on this node rejecting votes."""
     return state.lease_guard > 0
 
 
 def ticked(leadership: Leadership, lease: Lease) -> Leadership:
-    """One tick of the leader has passed."""
+    """Advance the lease clock by one tick."""
     return replace(leadership, lease=replace(lease, now=lease.now + 1))
 
 
 def with_round(leadership: Leadership, lease: Lease) -> Leadership:
-    """Begin a round with the heartbeats that the caller sends in this very tick."""
+    """Start a round. The caller must send the heartbeats in the same tick."""
     read_round = leadership.read_round + 1
     lease = replace(lease, rounds=(*lease.rounds, (read_round, lease.now)))
     return replace(leadership, read_round=read_round, lease=lease)
 
 
 def confirmed(state: RaftState, leadership: Leadership, lease: Lease) -> RaftState:
-    """Somebody answered a round: the lease runs from the newest round that a majority has answered."""
+    """Renew the lease from the newest round that a quorum has acknowledged."""
     node_id = state.config.node_id
     newest = leadership.read_round
     rounds = [newest if peer.node_id == node_id else peer.acked_round for peer in leadership.progress]
@@ -71,14 +71,14 @@ def confirmed(state: RaftState, leadership: Leadership, lease: Lease) -> RaftSta
 
 
 def ended(leadership: Leadership) -> Leadership:
-    """The configuration has changed: promises made in the old one do not count any more."""
+    """Reset the lease after a configuration change: acknowledgments of the old quorum no longer count."""
     if leadership.lease is None:
         return leadership
     return replace(leadership, lease=replace(leadership.lease, start=-1, rounds=()))
 
 
 def broken(leadership: Leadership) -> Leadership:
-    """A transfer begins: for the rest of the term somebody may campaign in spite of all promises."""
+    """Revoke the lease for the rest of the term, because a transfer target may campaign despite it."""
     if leadership.lease is None:
         return leadership
     return replace(leadership, lease=replace(leadership.lease, broken=True))

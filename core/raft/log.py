@@ -1,14 +1,14 @@
-"""The log as a value: a persistent view over a shared, append-only buffer.
+"""The Raft log as an immutable view of a shared, append-only buffer.
 
-Appending to the newest view extends the buffer in place and costs O(1); appending to an older view (after
-a truncation, or when exploring from an old state) copies. A position of the buffer, once written, is never
-written again, so every view ever handed out stays true, and the rolling digest of a prefix may be kept
-beside it. Compaction begins a new buffer, so that memory is freed.
+Appending to the newest view extends the buffer in place in O(1). Appending to an older view (after a
+truncation, or when a model checker branches from an old state) copies the buffer. A buffer position is never
+overwritten, so every view stays valid and rolling digests of prefixes can be cached. Compaction starts a new
+buffer to free memory.
 
-``base_index`` and ``base_term`` name the last entry a snapshot stands for: 0 as long as there is none.
+``base_index`` and ``base_term`` identify the last compacted entry; both are 0 before the first compaction.
 
-Source: Ongaro and Ousterhout 2014, sections 5.3 and 5.4.1; the conflict search is the optimisation at the
-end of 5.3 as the thesis describes it.
+Source: Ongaro and Ousterhout 2014, sections 5.3 and 5.4.1. The conflict search is the optimization at the end
+of 5.3, as the thesis describes it.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from .types import Entry
 __all__ = ["Log", "empty_log", "log_of"]
 
 _ENTRY_HEADER = Layout(">QQQ")
-_NO_TERM = -1  # answers term_at outside the log: equal to no entry's term
+_NO_TERM = -1  # returned by term_at outside the log; never equals an entry's term
 
 
 class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
-    """Entries ``base_index + 1 .. last_index``; compare logs with ``==``, which looks at the entries."""
+    """The entries ``base_index + 1 .. last_index``. ``==`` compares the entries."""
 
     buffer: list[Entry]  # shared; positions beyond this view belong to newer views
     digests: list[bytes]  # shared; digests[k] covers the first k + 1 entries of the buffer
@@ -35,10 +35,10 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
     base_term: int
     last_index: int
     last_term: int
-    last_change: int = 0  # index of the last configuration change; 0: there is none
+    last_change: int = 0  # index of the last configuration change; 0 if there is none
 
     def term_at(self, index: int) -> int:
-        """The term of the entry at ``index``; the base's own term at the base, -1 outside the log."""
+        """Return the term at ``index``: ``base_term`` at the base, and -1 outside the log."""
         if index == self.last_index:
             return self.last_term
         if self.base_index < index < self.last_index:
@@ -46,18 +46,18 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         return self.base_term if index == self.base_index else _NO_TERM
 
     def entry(self, index: int) -> Entry:
-        """The entry at ``index``, which must be inside the log."""
+        """Return the entry at ``index``, which must be in the log."""
         assert self.base_index < index <= self.last_index, (self.base_index, index, self.last_index)
         return self.buffer[index - self.base_index - 1]
 
     def entries(self, first: int, last: int) -> tuple[Entry, ...]:
-        """The entries ``first .. last``, both included; empty when ``first > last``."""
+        """Return the entries ``first .. last``, inclusive; empty if ``first > last``."""
         base = self.base_index
         assert base < first and last <= self.last_index, (base, first, last, self.last_index)
         return tuple(self.buffer[first - base - 1 : last - base])
 
     def batch(self, first: int, max_entries: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Entries from ``first`` on that fit both limits; at least one unless there is none."""
+        """Return entries from ``first`` within both limits, but at least one if any exists."""
         start = first - self.base_index - 1
         found = self.buffer[start : min(start + max_entries, self.last_index - self.base_index)]
         size_bytes = 0
@@ -68,10 +68,10 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         return tuple(found)
 
     def append(self, entries: tuple[Entry, ...], *, plain: bool = False) -> Log:
-        """This log with ``entries`` (at least one, contiguous, from ``last_index + 1`` on) at its end.
+        """Return this log with ``entries`` appended: at least one, contiguous from ``last_index + 1``.
 
         Args:
-            plain: it is known that there is no configuration change among them.
+            plain: The caller guarantees that none of them is a configuration change.
         """
         assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
         buffer, digests = self.buffer, self.digests
@@ -88,7 +88,7 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         return Log(buffer, digests, self.base_index, self.base_term, last.index, last.term, last_change)
 
     def truncated(self, last_index: int) -> Log:
-        """This log without what comes after ``last_index``, which must not be before the base."""
+        """Return this log without the entries after ``last_index``, which must be >= ``base_index``."""
         assert self.base_index <= last_index <= self.last_index, (self.base_index, last_index)
         last_term = self.term_at(last_index)
         last_change = self.last_change
@@ -103,9 +103,9 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         )
 
     def compacted(self, index: int) -> Log:
-        """This log without the entries up to ``index``, which becomes the base; must be inside the log.
+        """Return this log without the entries up to ``index``, which must be in the log and becomes the base.
 
-        The rest is copied, so the entries left out are freed with the last older view.
+        The remaining entries are copied, so the dropped ones are freed with the last older view.
         """
         assert self.base_index <= index <= self.last_index, (self.base_index, index, self.last_index)
         rest = self.buffer[index - self.base_index : self.last_index - self.base_index]
@@ -113,7 +113,7 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         return Log(rest, [], index, self.term_at(index), self.last_index, self.last_term, last_change)
 
     def changes(self, first: int, last: int) -> tuple[Entry, ...]:
-        """The configuration changes among the entries ``first .. last``; empty when ``first > last``."""
+        """Return the configuration changes in ``first .. last``; empty if ``first > last``."""
         base = self.base_index
         assert base < first and last <= self.last_index, (base, first, last, self.last_index)
         if self.last_change < first:
@@ -121,9 +121,9 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         return tuple([entry for entry in self.buffer[first - base - 1 : last - base] if entry.kind])
 
     def last_not_after_term(self, index: int, term: int) -> int:
-        """The greatest index <= ``index`` whose entry's term is <= ``term``; the base when there is none.
+        """Return the greatest index <= ``index`` whose term is <= ``term``, or the base if there is none.
 
-        Terms never decrease along a log, so this jumps over whole terms that cannot match.
+        Terms never decrease along a log, so this skips whole terms that cannot match.
         """
         index = min(index, self.last_index)
         while index > self.base_index and self.term_at(index) > term:
@@ -131,7 +131,7 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         return index
 
     def digest(self) -> bytes:
-        """A 16 byte rolling digest of all entries; costs nothing until asked for, then O(new entries)."""
+        """Return a 16-byte rolling digest of all entries. It is computed lazily, in O(new entries)."""
         length = self.last_index - self.base_index
         digests = self.digests
         while len(digests) < length:
@@ -155,15 +155,15 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
 
 
 def empty_log(base_index: int = 0, base_term: int = 0) -> Log:
-    """A log without entries after ``base_index`` (0: from the very beginning)."""
+    """Return a log that has no entries after ``base_index``."""
     return Log([], [], base_index, base_term, base_index, base_term)
 
 
 def log_of(entries: tuple[Entry, ...], base_index: int = 0, base_term: int = 0) -> Log:
-    """A log of ``entries``, which must follow ``base_index`` without a gap.
+    """Build a log from ``entries``, which must be contiguous from ``base_index + 1``.
 
     Raises:
-        ValueError: an index is out of order or a term decreases; nothing was built.
+        ValueError: An index is out of order or a term decreases.
     """
     index, term = base_index, base_term
     for entry in entries:

@@ -1,14 +1,13 @@
-"""From one configuration to the next: the arithmetic of membership changes, as functions of values.
+"""Pure functions that compute the next configuration from a membership change.
 
-A change of at most one voter keeps every old majority and every new one in touch, so it may be made at once
-(a simple change). Anything larger goes through a joint configuration, in which a decision needs a majority
-of the old voters and one of the new, and then leaves it by a second entry. A voter that is to become a
-learner stays a voter of the old group as long as the configuration is joint (``learners_next``).
+If at most one voter changes, every old quorum intersects every new one, so the change can take effect in one
+step (a simple change). A larger change uses joint consensus: decisions need a majority of the old voters and
+a majority of the new ones, until a second entry leaves the joint configuration. A demoted voter remains an
+old voter until then (``learners_next``).
 
-Here is only what follows from the values; when a change may be proposed and how it takes effect is in
-``reconfigure``.
+``proposals`` decides when a change may be proposed, and ``confchange`` when it takes effect.
 
-Source: Ongaro and Ousterhout 2014, section 6; thesis 4.1 (one server at a time), 4.2.1 (learners) and 4.3
+Source: Ongaro and Ousterhout 2014, section 6; thesis 4.1 (single-server changes), 4.2.1 (learners) and 4.3
 (joint consensus).
 """
 
@@ -33,7 +32,7 @@ __all__ = [
 
 
 class ImpossibleChange(ValueError):
-    """The change cannot be made to this configuration; ``rule`` says why (a key of ``refusals.RULES``)."""
+    """The change is invalid in this configuration. ``rule`` is a key of ``rejections.RULES``."""
 
     def __init__(self, rule: str, detail: str) -> None:
         super().__init__(f"{rule}: {detail}")
@@ -42,7 +41,7 @@ class ImpossibleChange(ValueError):
 
 
 def decoded(data: bytes) -> ConfChange:
-    """The change in an entry's ``data``. Raises ``ImpossibleChange`` when there is none."""
+    """Decode the change in an entry's ``data``. Raises ``ImpossibleChange`` if it is malformed."""
     try:
         return decode_conf_change(data)
     except msgspec.MsgspecError as error:
@@ -50,32 +49,32 @@ def decoded(data: bytes) -> ConfChange:
 
 
 def changed(configuration: Configuration, change: ConfChange) -> Configuration:
-    """The configuration in force after ``change``.
+    """Return the configuration after ``change``.
 
     Raises:
-        ImpossibleChange: it cannot be made to this configuration.
+        ImpossibleChange: The change is invalid in this configuration.
     """
     if not change.changes:
         return left(configuration)
     if change.transition == TransitionKind.AUTO:
         simple = simply_changed(configuration, change.changes)
-        # Nobody could have decided anything before the first configuration: it is made in one step.
+        # No decision can precede the first configuration, so it is created in one step.
         if not configuration.voters or voters_changed(configuration, simple) <= 1:
             return simple
-    # Left by the leader itself, unless the proposer wants to leave by an entry of its own.
+    # The leader leaves the joint configuration automatically, unless the transition is EXPLICIT.
     return entered(configuration, change.changes, auto_leave=change.transition != TransitionKind.EXPLICIT)
 
 
 def voters_changed(before: Configuration, after: Configuration) -> int:
-    """How many members became voters or ceased to be."""
+    """Return the number of voters added or removed."""
     return len(frozenset(before.voters) ^ frozenset(after.voters))
 
 
 def simply_changed(configuration: Configuration, changes: tuple[Change, ...]) -> Configuration:
-    """All ``changes`` made at once; safe only while at most one voter changes (thesis 4.1).
+    """Apply all ``changes`` in one step. This is safe only if at most one voter changes (thesis 4.1).
 
     Raises:
-        ImpossibleChange: the configuration is joint, or nobody would be left to vote.
+        ImpossibleChange: The configuration is joint, or no voter would remain.
     """
     if configuration.outgoing:
         raise ImpossibleChange("conf/joint", f"old voters {configuration.outgoing}")
@@ -83,10 +82,10 @@ def simply_changed(configuration: Configuration, changes: tuple[Change, ...]) ->
 
 
 def entered(configuration: Configuration, changes: tuple[Change, ...], *, auto_leave: bool) -> Configuration:
-    """The joint configuration in which ``changes`` are made among the incoming voters (section 6).
+    """Return the joint configuration with ``changes`` applied to the incoming voters (section 6).
 
     Raises:
-        ImpossibleChange: it is joint already, has no voters, or nobody would be left to vote.
+        ImpossibleChange: The configuration is already joint, has no voters, or no voter would remain.
     """
     if configuration.outgoing:
         raise ImpossibleChange("conf/joint", f"old voters {configuration.outgoing}")
@@ -97,10 +96,10 @@ def entered(configuration: Configuration, changes: tuple[Change, ...], *, auto_l
 
 
 def left(configuration: Configuration) -> Configuration:
-    """The joint configuration without its old voters; demoted ones become learners (section 6).
+    """Leave the joint configuration: drop the old voters and make demoted ones learners (section 6).
 
     Raises:
-        ImpossibleChange: it is not joint.
+        ImpossibleChange: The configuration is not joint.
     """
     if not configuration.outgoing:
         raise ImpossibleChange("conf/not-joint", f"voters {configuration.voters}")
@@ -116,7 +115,7 @@ def _made(
     *,
     auto_leave: bool,
 ) -> Configuration:
-    """Make ``changes`` one after the other among incoming voters and learners."""
+    """Apply ``changes`` in order to the incoming voters and the learners."""
     voting, learning = dict.fromkeys(voters), dict.fromkeys(learners)
     learning_next: dict[int, None] = {}
     for change in changes:
@@ -130,7 +129,8 @@ def _made(
         if change.kind == ChangeKind.ADD_VOTER:
             voting[node_id] = None
         elif change.kind == ChangeKind.ADD_LEARNER:
-            # No member may be voter and learner at once, so an old voter learns only when it has left.
+            # A member cannot be both voter and learner, so an old voter is demoted only on leaving the joint
+            # configuration.
             (learning_next if node_id in outgoing else learning)[node_id] = None
     if not voting:
         raise ImpossibleChange("conf/no-voters", "after the change")
@@ -138,7 +138,7 @@ def _made(
 
 
 def meta_of(configuration: Configuration, index: int, term: int) -> SnapshotMeta:
-    """What a snapshot at ``index`` of ``term`` says of the configuration in force there."""
+    """Return the snapshot metadata for ``configuration`` at ``index`` and ``term``."""
     return SnapshotMeta(
         index,
         term,
@@ -151,7 +151,7 @@ def meta_of(configuration: Configuration, index: int, term: int) -> SnapshotMeta
 
 
 def configuration_in(meta: SnapshotMeta) -> Configuration:
-    """The configuration that a snapshot carries. Raises ``ValueError`` when it is none."""
+    """Return a snapshot's configuration. Raises ``ValueError`` if it is invalid."""
     return configuration_of(
         meta.voters, meta.outgoing, meta.learners, meta.learners_next, auto_leave=meta.auto_leave
     )

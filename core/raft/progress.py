@@ -1,9 +1,9 @@
-"""What a leader knows about one member's log, and how much it may send without an answer.
+"""The leader's replication state and flow control for one follower.
 
-PROBE: the point where the logs agree is unknown; one append at a time. REPLICATE: appends are pipelined,
-``next_index`` runs ahead of ``match_index`` and every append in flight is remembered by its last index, up
-to a window of appends and of bytes. SNAPSHOT: the entries needed are gone, a snapshot is on its way and
-nothing else is sent; ``next_index`` is the first entry after it.
+PROBE: the match point is unknown, so only one AppendEntries is in flight. REPLICATE: requests are pipelined
+and ``next_index`` runs ahead of ``match_index``; a window limits the number and size of in-flight requests,
+which are tracked by their last index. SNAPSHOT: the required entries are compacted, so a snapshot is in
+flight and nothing else is sent; ``next_index`` is the first entry after the snapshot.
 
 Source: Ongaro and Ousterhout 2014, sections 5.3 and 7; thesis 10.2.1 for pipelining.
 """
@@ -42,16 +42,16 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The leader's view of one member. Invariant: match_index < next_index."""
 
     node_id: int
-    match_index: int = 0  # known to be durable there
-    next_index: int = 1  # the first entry of the next append
+    match_index: int = 0  # known to be durable on the member
+    next_index: int = 1  # the first entry of the next AppendEntries
     state: int = ProgressState.PROBE
-    inflight: tuple[int, ...] = ()  # last index of every unanswered append, ascending (REPLICATE)
-    probe_wait: int = 0  # PROBE: 0 may send, 1 sent, 2 sent and a heartbeat went out since; SNAPSHOT: 3
-    told_commit: int = 0  # the newest commit index sent there
-    acked_round: int = 0  # the newest read round confirmed there
-    active: bool = False  # heard from since the last quorum check
-    tick_match: int = -1  # match_index at the last heartbeat, to notice a stalled pipeline
-    session: int = 0  # the entry by which it joined under this leader; 0: it was there at the election
+    inflight: tuple[int, ...] = ()  # last index of each in-flight request, ascending (REPLICATE)
+    probe_wait: int = 0  # PROBE: 0 may send, 1 sent, 2 sent and followed by a heartbeat; SNAPSHOT: 3
+    told_commit: int = 0  # the highest commit index sent to the member
+    acked_round: int = 0  # the newest ReadIndex round that it acknowledged
+    active: bool = False  # responded since the last quorum check
+    tick_match: int = -1  # match_index at the last heartbeat, to detect a stalled pipeline
+    session: int = 0  # index of the entry that added it under this leader; 0 if it predates the election
     inflight_bytes: tuple[int, ...] = ()  # aligned with ``inflight``; () unless bytes are limited
 
 
@@ -59,10 +59,10 @@ _REPLICATE = int(ProgressState.REPLICATE)
 
 
 def sent(progress: Progress, last_index: int, commit_index: int, inflight_bytes: tuple[int, ...]) -> Progress:
-    """An append of entries up to ``last_index`` went out to a member in REPLICATE.
+    """Record that entries up to ``last_index`` were sent to a member in REPLICATE.
 
     Args:
-        inflight_bytes: of all appends in flight, with this one; () when bytes are not limited.
+        inflight_bytes: The size of each in-flight request, including this one; () if bytes are unlimited.
     """
     return Progress(
         progress.node_id,
@@ -81,7 +81,7 @@ def sent(progress: Progress, last_index: int, commit_index: int, inflight_bytes:
 
 
 def acknowledged(progress: Progress, match_index: int) -> Progress:
-    """The member holds everything up to ``match_index`` (> its old one): pipeline from there on."""
+    """Advance matchIndex to ``match_index``, free the window up to there, and switch to REPLICATE."""
     inflight, inflight_bytes = progress.inflight, progress.inflight_bytes
     if inflight:
         answered = bisect_right(inflight, match_index)
@@ -106,7 +106,7 @@ def acknowledged(progress: Progress, match_index: int) -> Progress:
 
 
 def rewound(progress: Progress, next_index: int) -> Progress:
-    """Forget what is in flight and probe at ``next_index`` (more than the match index)."""
+    """Clear the in-flight window and probe at ``next_index``, which must exceed matchIndex."""
     assert next_index > progress.match_index, (next_index, progress.match_index)
     return replace(
         progress,
@@ -119,23 +119,23 @@ def rewound(progress: Progress, next_index: int) -> Progress:
 
 
 def unreachable(progress: Progress) -> Progress:
-    """What was in flight may be lost: probe behind what is confirmed, once the member answers again."""
+    """Assume that in-flight requests are lost: probe at matchIndex + 1 once the member responds again."""
     if progress.state != ProgressState.REPLICATE:
         return progress
     return replace(rewound(progress, progress.match_index + 1), probe_wait=1)
 
 
 def awaiting_snapshot(progress: Progress, index: int) -> Progress:
-    """A snapshot up to ``index`` is on its way: send nothing else until it is acknowledged or has failed."""
+    """Switch to SNAPSHOT: send nothing else until the snapshot at ``index`` is acknowledged or fails."""
     return replace(rewound(progress, index + 1), state=ProgressState.SNAPSHOT, probe_wait=3)
 
 
 def snapshot_ended(progress: Progress, index: int, *, ok: bool) -> Progress:
-    """The transfer has ended: wait for the acknowledgement, or a beat, then probe behind the snapshot.
+    """End a snapshot transfer: wait for the acknowledgment or a heartbeat, then probe after the snapshot.
 
     Args:
-        index: what was sent reaches at least as far; 0: as what was asked for.
-        ok: False: it failed, so probing starts behind what is confirmed and leads to another snapshot.
+        index: The index of the snapshot actually sent; 0 if it was the requested one.
+        ok: If False, probe at matchIndex + 1, which triggers another snapshot.
     """
     next_index = progress.match_index + 1
     if ok:
@@ -144,10 +144,10 @@ def snapshot_ended(progress: Progress, index: int, *, ok: bool) -> Progress:
 
 
 def refused(progress: Progress, reply: AppendReply, log: Log) -> Progress | None:
-    """Where to try next after a refusal; None when the refusal is out of date.
+    """Return the progress after a rejected AppendEntries, or None if the rejection is stale.
 
-    The hint skips, in one round trip, all of the leader's entries whose terms the follower cannot have at
-    that place (end of 5.3). A match index is never raised here: a refusal proves nothing (bug
+    The hint skips, in one round trip, all of the leader's entries whose terms cannot match the follower's
+    (end of 5.3). matchIndex never increases here, because a rejection proves no match (bug
     match-from-reject-hint).
     """
     if progress.state == ProgressState.SNAPSHOT:

@@ -1,13 +1,13 @@
-"""What becomes an entry: who takes proposals, forwards them, or refuses them.
+"""Proposals: appending, forwarding and rejecting new entries.
 
-A leader appends. Anybody else hands proposals to the leader it knows, fire and forget; one that reaches a
-node which has learnt of a newer leader is handed on once more. What is refused comes back to the driver of
-the node that refused (``Effects.dropped``, ``dropped_conf_changes``), also when another member proposed it:
-it did not happen, so it may be proposed again.
+A leader appends proposals. Other nodes forward them to the known leader, without acknowledgment. A node that
+knows a newer leader than the sender forwards them again. Rejected proposals are returned to the driver of the
+rejecting node (``Effects.dropped``, ``dropped_conf_changes``), even if another member proposed them. They
+were not appended, so they are safe to retry.
 
-A configuration change is taken one at a time: the one before must have been applied by the leader, which
-must have committed an entry of its own term. The first keeps neighbouring configurations in touch, the
-second closes the hole found in single-server changes in 2015 (bug overlapping-conf-change).
+A leader accepts a configuration change only if it has applied the previous one and has committed an entry of
+its own term. The first rule makes the quorums of consecutive configurations overlap. The second fixes the bug
+in single-server changes that was found in 2015 (bug overlapping-conf-change).
 
 Source: Ongaro and Ousterhout 2014, sections 6 and 8; thesis 3.10 and 4.1, and its erratum on 4.1.
 """
@@ -38,7 +38,7 @@ __all__ = [
 
 
 def propose(state: RaftState, event: Propose, duty: EffectsBuilder) -> RaftState:
-    """Append as leader, hand over to the leader, or tell that there is none."""
+    """Append the proposals if leader, otherwise forward them, or drop them if there is no leader."""
     leadership = state.leadership
     if leadership is not None:
         if leadership.transfer_target or state.config.max_uncommitted_bytes:
@@ -57,7 +57,7 @@ def propose(state: RaftState, event: Propose, duty: EffectsBuilder) -> RaftState
 
 
 def propose_conf_change(state: RaftState, event: ProposeConfChange, duty: EffectsBuilder) -> RaftState:
-    """The same for a configuration change."""
+    """Like ``propose``, for a configuration change."""
     change = event.change
     if state.leadership is not None:
         return _append_conf_change(state, state.leadership, change, duty)
@@ -78,7 +78,7 @@ def propose_conf_change(state: RaftState, event: ProposeConfChange, duty: Effect
 
 
 def on_propose_request(state: RaftState, message: ProposeRequest, duty: EffectsBuilder) -> RaftState:
-    """A member's forwarded proposals: append them, or hand them on, or refuse them."""
+    """Handle forwarded proposals: append them, forward them again, or reject them."""
     if state.leadership is None:
         return _not_leader(state, message, duty)
     state = _append(state, state.leadership, message.entries, duty)
@@ -94,7 +94,7 @@ def on_propose_request(state: RaftState, message: ProposeRequest, duty: EffectsB
 
 
 def _not_leader(state: RaftState, message: ProposeRequest, duty: EffectsBuilder) -> RaftState:
-    # Handed on only by those who know better than the sender, so that no two nodes can play ping-pong.
+    # Forward again only with a newer term than the sender's, so that two nodes cannot form a loop.
     if message.term < state.current_term and state.leader_id not in (0, message.sender):
         duty.send += (
             replace(message, sender=state.config.node_id, to=state.leader_id, term=state.current_term),
@@ -103,7 +103,7 @@ def _not_leader(state: RaftState, message: ProposeRequest, duty: EffectsBuilder)
     count = len(message.entries) + len(message.conf_changes)
     duty.refuse("propose/not-leader", f"{count} entries of {message.sender}")
     if not state.leader_id:
-        # Between two leaders: the sender has forgotten them, so the driver may keep them for the next one.
+        # No leader is known and the sender keeps no copy, so the driver may hold them for the next leader.
         duty.dropped += message.entries
         duty.dropped_conf_changes += _decodable(message.conf_changes)
     return state
@@ -139,12 +139,12 @@ def _append(
 
 
 def may_change(state: RaftState) -> bool:
-    """Whether this leader may propose a configuration change at all: it has committed in its own term."""
+    """Return whether this leader has committed in its own term and may change the configuration."""
     return read_index.leader_is_ready(state)
 
 
 def change_pending(state: RaftState, leadership: Leadership) -> bool:
-    """Whether a change may be in the log that this leader has not applied: one at a time (section 6)."""
+    """Return whether the log may hold an unapplied change. Only one may be pending (section 6)."""
     return leadership.pending_conf_index > state.applied_index
 
 
@@ -171,10 +171,10 @@ def _append_conf_change(
 
 
 def leave_if_due(state: RaftState, duty: EffectsBuilder) -> RaftState:
-    """Whoever leads in a joint configuration leaves it, once all that it found in its log is applied.
+    """As leader, propose leaving an auto-leave joint configuration once no change is pending.
 
-    Not while it hands over: the target would lack the entry, and lose the election (thesis 3.10). It is the
-    next leader that leaves then, or this one when the transfer has failed.
+    This is deferred during a leadership transfer, because the target would lack the entry and lose the
+    election (thesis 3.10). The next leader proposes it instead, or this one if the transfer fails.
     """
     leadership = state.leadership
     if leadership is None or leadership.transfer_target or not state.configuration.auto_leave:
@@ -185,7 +185,7 @@ def leave_if_due(state: RaftState, duty: EffectsBuilder) -> RaftState:
 
 
 def append_conf_change(state: RaftState, change: ConfChange, duty: EffectsBuilder) -> RaftState:
-    """Append a change that may be made; no other one is taken until it is applied."""
+    """Append a validated change. Further changes are rejected until it is applied."""
     state = replication.append(state, (encode_conf_change(change),), duty, EntryKind.CONF_CHANGE)
     assert state.leadership is not None
     leadership = replace(state.leadership, pending_conf_index=state.log.last_index)

@@ -1,8 +1,8 @@
-"""Majorities as functions of values: who has won, and what a majority has reached.
+"""Quorum calculations: election results and the highest value that a majority has reached.
 
-A ``Configuration`` is one majority group, or two while a joint change is under way (``outgoing`` is then
-not empty): a decision needs a majority of each. Learners are replicated to and count nowhere. How one
-configuration becomes another is in ``membership``.
+A ``Configuration`` has one group of voters, or two during joint consensus (``outgoing`` is then not empty). A
+decision needs a majority of each group. Learners receive entries but count toward no quorum. ``membership``
+computes transitions between configurations.
 
 Source: Ongaro and Ousterhout 2014, sections 5.2 to 5.4 and 6.
 """
@@ -24,14 +24,14 @@ class VoteResult(IntEnum):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who takes part. ``members`` is everybody, in ascending order; build with ``configuration_of``."""
+    """The voters and learners. ``members`` lists all of them, sorted. Build with ``configuration_of``."""
 
     voters: tuple[int, ...]
     outgoing: tuple[int, ...] = ()  # the old voters during a joint change, else empty
     learners: tuple[int, ...] = ()
     members: tuple[int, ...] = ()
-    learners_next: tuple[int, ...] = ()  # voters of ``outgoing`` that become learners when it is left
-    auto_leave: bool = False  # the leader leaves the joint configuration by itself
+    learners_next: tuple[int, ...] = ()  # voters of ``outgoing`` that become learners on leaving
+    auto_leave: bool = False  # the leader leaves the joint configuration automatically
 
 
 def configuration_of(
@@ -42,11 +42,11 @@ def configuration_of(
     *,
     auto_leave: bool = False,
 ) -> Configuration:
-    """Build a configuration; ids must be positive, and no id may be both voter and learner.
+    """Build and validate a configuration.
 
     Raises:
-        ValueError: an id is not positive, repeated, or in two places, or a member of ``learners_next`` is
-            not on its way out of the voters, or a configuration that is not joint says how to be left.
+        ValueError: An id is not positive, is repeated, or is both voter and learner; a member of
+            ``learners_next`` is not an outgoing-only voter; or ``auto_leave`` is set without ``outgoing``.
     """
     groups = (voters, outgoing, learners, learners_next)
     for name, group in zip(("voters", "outgoing", "learners", "learners_next"), groups, strict=True):
@@ -54,13 +54,13 @@ def configuration_of(
             raise ValueError(f"need distinct ids > 0 in {name}, got {tuple(group)}")
     either = frozenset(voters) | frozenset(outgoing)
     if either & frozenset(learners):
-        raise ValueError(f"need learners apart from voters, got {tuple(learners)} and {tuple(voters)}")
+        raise ValueError(f"need disjoint learners and voters, got {tuple(learners)} and {tuple(voters)}")
     if not frozenset(learners_next) <= frozenset(outgoing) - frozenset(voters):
         raise ValueError(
             f"need learners_next among outgoing only, got {tuple(learners_next)} and {tuple(outgoing)}"
         )
     if auto_leave and not outgoing:
-        raise ValueError(f"need a joint configuration to leave by itself, got voters {tuple(voters)} alone")
+        raise ValueError(f"need a joint configuration for auto_leave, got only voters {tuple(voters)}")
     return Configuration(
         tuple(sorted(voters)),
         tuple(sorted(outgoing)),
@@ -72,12 +72,12 @@ def configuration_of(
 
 
 def quorum_value(values: Sequence[int]) -> int:
-    """The highest value that a majority has reached: at least that many values are >= it. 0 for nobody."""
+    """Return the highest value that a majority of ``values`` has reached, or 0 if there are none."""
     return sorted(values)[(len(values) - 1) // 2] if values else 0
 
 
 def reached(configuration: Configuration, values: Sequence[int]) -> int:
-    """What ``configuration`` as a whole has reached (6: both groups); ``values`` follow its ``members``."""
+    """Return the quorum value across both voter groups (6). ``values`` is aligned with ``members``."""
     members = configuration.members
     if configuration.voters == members and not configuration.outgoing:
         return quorum_value(values)
@@ -100,7 +100,7 @@ def _group_result(group: Sequence[int], granted: Collection[int], refused: Colle
 def vote_result(
     configuration: Configuration, granted: Collection[int], refused: Collection[int] = ()
 ) -> VoteResult:
-    """Count votes (5.2; 6): WON with a majority of every group, LOST once some group cannot reach one."""
+    """Count votes (5.2, 6): WON with a majority in every group, LOST once any group cannot reach one."""
     incoming = _group_result(configuration.voters, granted, refused)
     outgoing = _group_result(configuration.outgoing, granted, refused)
     if VoteResult.LOST in (incoming, outgoing):

@@ -1,17 +1,17 @@
-"""Linearizable reads without a log entry: ReadIndex.
+"""ReadIndex: linearizable reads without a log entry.
 
-The leader notes its commit index, asks a majority by heartbeat whether it still leads, and then lets the
-read be served once that index is applied. Three conditions make it safe:
+The leader records its commitIndex and confirms its leadership with a heartbeat round to a quorum. The read
+may be served once that index is applied. Three conditions make this safe:
 
-- The leader must have committed an entry of its own term: before that it may not know what earlier leaders
-  committed (bugs read-before-term-commit and single-node-early-read). Earlier reads wait.
-- A heartbeat's answer confirms only rounds up to the number it carries, and rounds only grow: a late answer
-  to an old heartbeat cannot confirm a newer read (bug read-context-reused). Rounds belong to a term, and
-  answers of other terms are not even looked at.
-- A read takes part only in a round that starts after it was asked.
+- The leader must have committed an entry of its own term. Until then it may not know what earlier leaders
+  committed (bugs read-before-term-commit and single-node-early-read), so reads wait.
+- A heartbeat response confirms only rounds up to the number that it carries, and round numbers only increase.
+  A delayed response therefore cannot confirm a newer read (bug read-context-reused). Rounds belong to one
+  term; responses from other terms are ignored.
+- A read joins only a round that starts after the read arrived.
 
-While a round is under way new reads gather for the next one, so that one round confirms many reads. A
-follower forwards the question; an answer that is lost is asked again by the driver, with a new context.
+Reads that arrive while a round is in flight are batched into the next one. A follower forwards the request to
+the leader. If the response is lost, the driver retries with a new context.
 
 Source: Ongaro's thesis, section 6.4.
 """
@@ -38,12 +38,12 @@ __all__ = [
 
 
 def leader_is_ready(state: RaftState) -> bool:
-    """Whether the leader has committed in its own term, so its commit index is the newest (thesis 6.4)."""
+    """Return whether the leader has committed in its own term, so commitIndex is current (thesis 6.4)."""
     return state.log.term_at(state.commit_index) == state.current_term
 
 
 def read_index(state: RaftState, event: ReadIndex, duty: EffectsBuilder) -> RaftState:
-    """This member's own question: take part in a round, forward it, or tell that there is no leader."""
+    """Handle a local read: queue it if leader, otherwise forward it, or drop it if there is no leader."""
     if state.leadership is not None:
         return _enter(state, state.config.node_id, event.context, duty)
     if state.leader_id == 0:
@@ -59,7 +59,7 @@ def read_index(state: RaftState, event: ReadIndex, duty: EffectsBuilder) -> Raft
 
 
 def on_read_index_request(state: RaftState, message: ReadIndexRequest, duty: EffectsBuilder) -> RaftState:
-    """Another member's question; one that reaches a node which does not lead is not answered."""
+    """Handle a forwarded read. A node that is not the leader ignores it."""
     if state.leadership is None:
         duty.refuse("read/not-leader", f"context {message.context} of {message.sender}")
         return state
@@ -67,13 +67,13 @@ def on_read_index_request(state: RaftState, message: ReadIndexRequest, duty: Eff
 
 
 def on_read_index_reply(state: RaftState, message: ReadIndexReply, duty: EffectsBuilder) -> RaftState:
-    """The leader's answer. True whatever happened since: it was confirmed after the question was asked."""
+    """Deliver the leader's read index. It is valid in any term: it was confirmed after the read began."""
     duty.reads += (ReadState(message.context, message.read_index),)
     return state
 
 
 def _enter(state: RaftState, asker: int, context: int, duty: EffectsBuilder) -> RaftState:
-    """Take a read in at the leader: the steps of thesis 6.4, beginning with 1."""
+    """Register a read at the leader (thesis 6.4, from step 1)."""
     leadership = state.leadership
     assert leadership is not None
     pending = leadership.reads
@@ -92,7 +92,7 @@ def _enter(state: RaftState, asker: int, context: int, duty: EffectsBuilder) -> 
 
 
 def start_waiting(state: RaftState, duty: EffectsBuilder) -> RaftState:
-    """The first commit of the leader's term: reads that waited for it take part in the next round."""
+    """Start a round for the reads that waited for the first commit of this term."""
     leadership = state.leadership
     assert leadership is not None
     if not leadership.reads:
@@ -105,7 +105,7 @@ def start_waiting(state: RaftState, duty: EffectsBuilder) -> RaftState:
 
 
 def with_new_round(leadership: Leadership) -> Leadership:
-    """Start the next round if a read waits for it (thesis 6.4, step 3); the caller sends the heartbeats."""
+    """Start the next round if a read needs it (thesis 6.4, step 3). The caller sends the heartbeats."""
     pending = leadership.reads
     if pending and pending[-1].round > leadership.read_round:
         return replace(leadership, read_round=leadership.read_round + 1)
@@ -125,7 +125,7 @@ def _start_round(state: RaftState, duty: EffectsBuilder) -> RaftState:
 
 
 def confirm(state: RaftState, duty: EffectsBuilder) -> RaftState:
-    """Answer the reads whose round a majority has confirmed (thesis 6.4); start the next if reads wait."""
+    """Release the reads whose round a quorum confirmed (thesis 6.4), and start the next round if needed."""
     leadership = state.leadership
     assert leadership is not None
     node_id = state.config.node_id
@@ -161,7 +161,7 @@ def _answer(state: RaftState, read: PendingRead, duty: EffectsBuilder) -> None:
 
 
 def drop(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> None:
-    """The leader steps down: its own unconfirmed reads are told; other members ask again by themselves."""
+    """Drop unconfirmed reads on stepping down. Local ones are reported; other members retry their own."""
     if leadership.reads:
         own = [read.context for read in leadership.reads if read.asker == state.config.node_id]
         duty.dropped_reads += tuple(own)

@@ -1,10 +1,10 @@
-"""Replication as the leader does it: appending, sending, hearing answers, committing.
+"""The leader's side of log replication: AppendEntries, responses and commitIndex.
 
-The leader sends without waiting for its own disk (thesis 10.2.1) and pipelines appends to members whose
-logs are known to agree (``following`` is the other side). An entry is committed once a
-majority holds it durably and it, or a later one, is of the leader's own term (figure 8 of the paper shows
-why); the leader counts its own log only as far as it is durable. Committed entries are handed out only as
-far as the own disk holds them, so that what is applied never runs ahead of the log.
+The leader sends entries in parallel with its own disk write (thesis 10.2.1) and pipelines requests to
+followers whose logs are known to match (``follower`` is the other side). An entry is committed once a quorum
+has durably stored it and it, or a later entry, is from the leader's current term (figure 8). The leader
+counts only the durable part of its own log. Committed entries are released to the state machine only once
+they are durable locally, so the applied state never runs ahead of the log.
 
 Source: Ongaro and Ousterhout 2014, sections 5.3 and 5.4.2; thesis 10.2.1.
 """
@@ -44,11 +44,11 @@ _PROBE = int(ProgressState.PROBE)
 _SNAPSHOT = int(ProgressState.SNAPSHOT)
 
 
-# --- the leader appends and sends -----------------------------------------------------------------------
+# --- appending and sending
 
 
 def append(state: RaftState, data: tuple[bytes, ...], duty: EffectsBuilder, kind: int = 0) -> RaftState:
-    """Append entries of the current term to the leader's log and send them to everybody who may get them."""
+    """Append entries in the current term and send them to each follower whose window allows it."""
     leadership = state.leadership
     assert leadership is not None
     if not data:
@@ -68,7 +68,7 @@ def append(state: RaftState, data: tuple[bytes, ...], duty: EffectsBuilder, kind
         if peer.node_id == node_id:
             progress.append(peer)
         elif fits and peer.next_index == first and peer.state == _REPLICATE and _has_room(config, peer):
-            # Just these entries: the usual case, made cheap. Everybody is sent the same tuple.
+            # Fast path: the follower needs exactly these entries, so all such followers share one tuple.
             duty.send += (
                 AppendRequest(
                     sender=node_id,
@@ -89,14 +89,14 @@ def append(state: RaftState, data: tuple[bytes, ...], duty: EffectsBuilder, kind
 
 
 def _has_room(config: Config, peer: Progress) -> bool:
-    """Whether one more append fits the window of a member in REPLICATE; one may go beyond the bytes."""
+    """Return whether the in-flight window has room. The last request may exceed the byte limit."""
     if len(peer.inflight) >= config.max_inflight_appends:
         return False
     return not config.max_inflight_bytes or sum(peer.inflight_bytes) < config.max_inflight_bytes
 
 
 def _send_append(state: RaftState, log: Log, peer: Progress, duty: EffectsBuilder) -> Progress:
-    """Send ``peer`` what it lacks, as far as its window allows; an empty append when it lacks nothing."""
+    """Send ``peer`` its missing entries as the window allows, or an empty request if it is up to date."""
     config = state.config
     if not _vote_is_durable(state):
         return peer
@@ -132,11 +132,11 @@ def _send_append(state: RaftState, log: Log, peer: Progress, duty: EffectsBuilde
 
 
 def _vote_is_durable(state: RaftState) -> bool:
-    """Whether this leader will remember, after a crash, that it leads this term (figure 2, "votedFor").
+    """Return whether this leader's currentTerm and votedFor would survive a crash (figure 2).
 
-    Whoever asks others for votes waits until its own is durable; who wins alone, with but learners beside it,
-    waits for nobody. Until its first entry is durable, a crash could let it lead this term again, with other
-    entries at the same places, or vote for somebody else in it. So until then nobody hears that it leads.
+    A candidate sends RequestVote only after its own vote is durable, but a sole voter wins without waiting.
+    Until its first entry is durable, a crash could let it lead the same term again with different entries, or
+    vote for another node in that term. It must not contact its learners as leader until then.
     """
     if state.log.term_at(state.persisted_index) == state.current_term:
         return True
@@ -144,7 +144,7 @@ def _vote_is_durable(state: RaftState) -> bool:
 
 
 def heartbeat(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> Leadership:
-    """Send everybody a heartbeat, and ask where a member is whose pipeline has stood still for a beat."""
+    """Send a heartbeat to every follower, and probe those whose pipeline stalled for a whole interval."""
     if not _vote_is_durable(state):
         return leadership
     node_id = state.config.node_id
@@ -167,7 +167,7 @@ def heartbeat(state: RaftState, leadership: Leadership, duty: EffectsBuilder) ->
 
 
 def _ask(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
-    """Send an empty append behind all that is in flight: its answer tells whether something was lost."""
+    """Send an empty AppendEntries after the in-flight ones. Its response shows whether any was lost."""
     previous = peer.next_index - 1
     if previous < state.log.base_index:
         return snapshot.send(state, peer, duty)
@@ -186,11 +186,11 @@ def _ask(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
     return peer
 
 
-# --- the leader hears ----------------------------------------------------------------------------------
+# --- handling responses
 
 
 def persisted(state: RaftState, event: Persisted, duty: EffectsBuilder) -> RaftState:
-    """The log is durable up to an entry, if that entry is still the one that was written (thesis 10.2.1)."""
+    """Record that the log is durable up to an entry, unless it has since been replaced (thesis 10.2.1)."""
     index = event.index
     replaced = state.log.term_at(index) != event.term or 0 < event.under < state.conflict_term
     if replaced or state.installing is not None:
@@ -207,13 +207,13 @@ def persisted(state: RaftState, event: Persisted, duty: EffectsBuilder) -> RaftS
 
 
 def _member(state: RaftState, node_id: int) -> int:
-    """The position of a member in ``progress``; -1 for a stranger."""
+    """Return the member's position in ``progress``, or -1 if it is unknown."""
     members = state.configuration.members
     return members.index(node_id) if node_id in members else -1
 
 
 def on_append_reply(state: RaftState, reply: AppendReply, duty: EffectsBuilder) -> RaftState:
-    """A member holds more of the log, or refuses because its log does not agree there (5.3)."""
+    """Handle an AppendEntries response: advance matchIndex, or decrease nextIndex and retry (5.3)."""
     leadership = state.leadership
     if leadership is None:
         duty.refuse("message/late-reply", f"append reply of {reply.sender}")
@@ -260,14 +260,14 @@ def _with_peer(state: RaftState, leadership: Leadership, position: int, peer: Pr
 
 
 def may_commit(log: Log, index: int, current_term: int) -> bool:
-    """Whether a majority holding ``index`` commits it: only one of the leader's own term (5.4.2)."""
+    """Return whether ``index`` may be committed by counting replicas: only in currentTerm (5.4.2)."""
     return log.term_at(index) == current_term
 
 
 def _hold(
     state: RaftState, leadership: Leadership, position: int, match_index: int, duty: EffectsBuilder
 ) -> RaftState:
-    """A member holds the log durably up to ``match_index``: commit what a majority holds (5.3), and send."""
+    """Advance a member's matchIndex, commit what a quorum has stored (5.3), and send pending entries."""
     progress = list(leadership.progress)
     peer = progress[position] = peers.acknowledged(progress[position], match_index)
     commit = state.commit_index
@@ -283,7 +283,7 @@ def _hold(
 def _commit(
     state: RaftState, leadership: Leadership, progress: list[Progress], commit: int, duty: EffectsBuilder
 ) -> RaftState:
-    """A majority holds the log up to ``commit``, of the own term (5.3, 5.4.2): count it off, and tell."""
+    """Advance commitIndex to ``commit`` (5.3, 5.4.2), update the uncommitted size, and notify followers."""
     reads_wait = bool(leadership.reads) and not read_index.leader_is_ready(state)
     if leadership.uncommitted_bytes:
         term = state.current_term
@@ -300,7 +300,7 @@ def _commit(
 
 
 def _send_due(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
-    """Send entries the peer lacks; if it lacks none but does not know the commit index, a notice of that."""
+    """Send the peer its missing entries, and a commit notification if its commit index is behind."""
     if peer.next_index <= state.log.last_index:
         peer = _send_append(state, state.log, peer, duty)
     told = known_commit(state, peer)
@@ -311,7 +311,7 @@ def _send_due(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progres
 
 
 def recount(state: RaftState, duty: EffectsBuilder) -> RaftState:
-    """The configuration has changed: commit what its majority holds, and send everybody what is due."""
+    """Recompute commitIndex after a configuration change, and send pending entries to every follower."""
     leadership = state.leadership
     assert leadership is not None
     progress = list(leadership.progress)
@@ -326,7 +326,7 @@ def recount(state: RaftState, duty: EffectsBuilder) -> RaftState:
 
 
 def unreachable(state: RaftState, event: Unreachable, duty: EffectsBuilder) -> RaftState:
-    """The connection to a member was lost: what was in flight is probed for, once it answers again."""
+    """Handle a lost connection: switch the member to PROBE."""
     leadership = state.leadership
     position = _member(state, event.member)
     if leadership is None or position < 0:
@@ -335,7 +335,7 @@ def unreachable(state: RaftState, event: Unreachable, duty: EffectsBuilder) -> R
 
 
 def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, duty: EffectsBuilder) -> RaftState:
-    """A member still follows: note it, confirm read rounds, and repeat a probe that may have been lost."""
+    """Mark the member active, confirm ReadIndex rounds, and resend a probe that may have been lost."""
     leadership = state.leadership
     if leadership is None:
         duty.refuse("message/late-reply", f"heartbeat reply of {reply.sender}")
@@ -367,10 +367,10 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, duty: EffectsBui
 
 
 def _tell_what_is_lost(state: RaftState, peer: Progress, reply: HeartbeatReply, duty: EffectsBuilder) -> None:
-    """A member lacks what a heartbeat told. If this life of it had confirmed that, its disk has failed.
+    """Handle a follower that lacks a heartbeat's leaderCommit: tell it if its disk lost the entry.
 
-    It had confirmed it before the heartbeat left, and answered after that, all in one session. What the
-    leader itself has no more, it sends a snapshot for.
+    The loss is certain if the follower acknowledged the entry and later reported it missing within one
+    session. If the leader has compacted the entry, it sends a snapshot instead.
     """
     if reply.session != peer.session or reply.lacks > min(peer.match_index, state.commit_index):
         duty.refuse("append/other-session", f"of {reply.sender}: {reply.session} instead of {peer.session}")

@@ -1,12 +1,12 @@
-"""Snapshots: forgetting the beginning of the log, sending it as a snapshot, and loading one.
+"""Log compaction and InstallSnapshot.
 
-The core never sees a snapshot's data. It knows what a snapshot stands for (``SnapshotMeta``), asks its
-driver to send one (``SnapshotRequest``) or to load the one that came with such a message
-(``Effects.install``), and is told how that ended. A leader sends a member nothing else meanwhile, and after
-a failure waits for a heartbeat to be answered before it tries again, so that a dead member costs nothing.
+The core never sees snapshot data, only metadata (``SnapshotMeta``). It asks the driver to send a snapshot
+(``SnapshotRequest``) or to install a received one (``Effects.install``), and the driver reports the result.
+During a transfer, the leader sends that follower no entries. After a failure it waits for a heartbeat
+response before it retries, so a dead member costs nothing.
 
-A follower takes a snapshot for its log at once but counts none of it as durable before
-``SnapshotInstalled``: until then it acknowledges nothing, releases nothing and does not campaign.
+A follower replaces its log with the snapshot immediately, but treats it as durable only after
+``SnapshotInstalled``. Until then it acknowledges nothing, releases no entries and does not campaign.
 
 Source: Ongaro and Ousterhout 2014, section 7; thesis chapter 5.
 """
@@ -26,13 +26,13 @@ __all__ = ["installed", "on_snapshot_request", "ready", "send", "sent", "snapsho
 
 
 def snapshot_meta(state: RaftState) -> SnapshotMeta:
-    """What a snapshot of the state machine as it is now (at ``applied_index``) stands for."""
+    """Return the metadata for a snapshot of the state machine at ``applied_index``."""
     index = state.applied_index
     return membership.meta_of(state.configuration, index, state.log.term_at(index))
 
 
 def ready(state: RaftState, event: SnapshotReady, duty: EffectsBuilder) -> RaftState:
-    """The state machine is durable up to an entry: forget what may be forgotten."""
+    """Record a durable snapshot and compact the log up to ``event.release``."""
     meta, log = event.meta, state.log
     newest = log.base_index if state.snapshot is None else state.snapshot.index
     if state.installing is not None or meta.index < newest:
@@ -45,11 +45,11 @@ def ready(state: RaftState, event: SnapshotReady, duty: EffectsBuilder) -> RaftS
     return replace(state, log=log, snapshot=meta)
 
 
-# --- the leader sends ------------------------------------------------------------------------------------
+# --- leader
 
 
 def send(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
-    """Have a snapshot sent to a member whose next entry is gone; one that is silent has to answer first."""
+    """Request a snapshot for a follower whose next entry is compacted. An inactive one must respond first."""
     if not peer.active:
         return replace(peers.rewound(peer, peer.match_index + 1), probe_wait=1)
     meta = state.snapshot
@@ -67,7 +67,7 @@ def send(state: RaftState, peer: Progress, duty: EffectsBuilder) -> Progress:
 
 
 def sent(state: RaftState, event: SnapshotSent, duty: EffectsBuilder) -> RaftState:
-    """A transfer has ended. The acknowledgement may have come before; then this says nothing new."""
+    """Handle the end of a snapshot transfer. Do nothing if the follower has already acknowledged it."""
     leadership = state.leadership
     if leadership is None:
         return state
@@ -82,11 +82,11 @@ def sent(state: RaftState, event: SnapshotSent, duty: EffectsBuilder) -> RaftSta
     return replace(state, leadership=replace(leadership, progress=progress))
 
 
-# --- the follower loads ----------------------------------------------------------------------------------
+# --- follower
 
 
 def on_snapshot_request(state: RaftState, request: SnapshotRequest, duty: EffectsBuilder) -> RaftState:
-    """Load the leader's snapshot, unless the log holds all of it already (figure 13, steps 5 to 8)."""
+    """Handle InstallSnapshot, unless the log already has its last entry (figure 13, steps 5 to 8)."""
     meta = request.meta
     state = replace(state, election_elapsed=0)
     if state.installing is not None:
@@ -97,7 +97,7 @@ def on_snapshot_request(state: RaftState, request: SnapshotRequest, duty: Effect
         _acknowledge(state, request, state.commit_index, duty)
         return state
     if state.log.term_at(meta.index) == meta.term:
-        # The same entry, so the same log up to it (log matching), and it is committed.
+        # By Log Matching, the log is identical up to this entry, which is committed.
         duty.refuse("snapshot/not-needed", f"at {meta.index}")
         _acknowledge(state, request, meta.index, duty)
         return replace(state, commit_index=meta.index)
@@ -119,7 +119,7 @@ def on_snapshot_request(state: RaftState, request: SnapshotRequest, duty: Effect
 
 
 def installed(state: RaftState, event: SnapshotInstalled, duty: EffectsBuilder) -> RaftState:
-    """The snapshot is durable and loaded: only now it may be acknowledged (7; figure 2)."""
+    """Acknowledge the snapshot now that it is durable and loaded (section 7; figure 2)."""
     request = state.installing
     if request is None or event.index != request.meta.index:
         duty.refuse("snapshot/stale", f"at {event.index}")

@@ -1,8 +1,7 @@
-"""The state of one Raft node: a frozen value. ``restart`` makes the first one, ``step`` all others.
+"""The immutable state of one Raft node. ``restart`` creates the initial state and ``step`` all others.
 
-Names follow figure 2 of Ongaro and Ousterhout 2014. What only a leader has is in ``Leadership``, which is
-None in every other role. ``EffectsBuilder`` gathers what a step owes the world while the step runs; it never
-leaves ``step``.
+Names follow figure 2 of Ongaro and Ousterhout 2014. Leader-only state is in ``Leadership``, which is None in
+every other role. ``EffectsBuilder`` collects the effects of a step and never escapes from ``step``.
 """
 
 from __future__ import annotations
@@ -41,30 +40,30 @@ __all__ = [
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of one node; they do not change while it runs.
+    """The static settings of one node.
 
     Raises:
-        ValueError: a value is out of its range; nothing was built.
+        ValueError: A value is out of range.
     """
 
     node_id: int  # > 0
-    voters: tuple[int, ...]  # at the very beginning; distinct ids > 0; (): wait to be told by a leader
+    voters: tuple[int, ...]  # the initial voters; distinct ids > 0; () to learn them from a leader
     learners: tuple[int, ...] = ()
-    election_ticks: int = 10  # > heartbeat_ticks; timeouts are drawn from [this, 2 * this)
+    election_ticks: int = 10  # > heartbeat_ticks; timeouts are random in [this, 2 * this)
     heartbeat_ticks: int = 1  # >= 1
-    seed: int = 0  # of the election timeouts
-    pre_vote: bool = True  # ask before raising the term (thesis 9.6)
-    check_quorum: bool = True  # a leader without a majority steps down, one that is heard is protected
-    max_append_bytes: int = 1024 * 1024  # of data in one append; one entry may be larger
-    max_append_entries: int = 1024  # in one append; >= 1
-    max_inflight_appends: int = 256  # unanswered appends to one member; >= 1
-    max_inflight_bytes: int = 0  # of data in them; one append may go beyond; 0: no limit
-    max_uncommitted_bytes: int = 0  # of a leader's own proposals; a single one may be larger; 0: no limit
-    #: Serve a leader's reads without asking a majority as long as its lease runs. Safe only while no clock
-    #: of a member runs faster than (election_ticks - 1) / lease ticks times the leader's, and the leader
-    #: is never paused unnoticed (its clock stands still then). See ``leases``.
+    seed: int = 0  # seeds the election timeouts
+    pre_vote: bool = True  # run PreVote before incrementing the term (thesis 9.6)
+    check_quorum: bool = True  # a leader without a quorum steps down; followers of a live leader reject votes
+    max_append_bytes: int = 1024 * 1024  # entry data per AppendEntries; a single entry may be larger
+    max_append_entries: int = 1024  # per AppendEntries; >= 1
+    max_inflight_appends: int = 256  # in-flight AppendEntries per member; >= 1
+    max_inflight_bytes: int = 0  # their total data; the last one may exceed it; 0: no limit
+    max_uncommitted_bytes: int = 0  # of the leader's proposals; a single one may be larger; 0: no limit
+    #: Serve reads without a quorum round trip while the leader's lease is valid. Safe only if no member's
+    #: clock runs more than (election_ticks - 1) / lease_ticks times as fast as the leader's, and the leader's
+    #: clock never stops during a pause. See ``leader_lease``.
     read_only_lease: bool = False
-    lease_ticks: int = 0  # how long a majority's answer lets the leader read; 0: half of election_ticks
+    lease_ticks: int = 0  # the lease duration; 0: half of election_ticks
 
     def __post_init__(self) -> None:
         if self.node_id <= 0:
@@ -81,7 +80,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             if getattr(self, name) < 0:
                 raise ValueError(f"need {name} >= 0, got {getattr(self, name)}")
         if self.read_only_lease and not self.check_quorum:
-            raise ValueError("need check_quorum with read_only_lease: else nobody keeps to the lease")
+            raise ValueError(
+                "need check_quorum with read_only_lease: otherwise voters do not honor the lease"
+            )
         if not 0 <= self.lease_ticks < self.election_ticks:
             raise ValueError(
                 f"need 0 <= lease_ticks < election_ticks, got {self.lease_ticks} and {self.election_ticks}"
@@ -90,78 +91,80 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PendingRead(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A read at the leader that waits for a majority to confirm a round.
+    """A read that waits at the leader for a quorum to confirm a round.
 
-    ``round`` 0 and ``read_index`` 0: the leader has not yet committed in its own term (thesis 6.4).
+    ``round`` and ``read_index`` are 0 until the leader has committed in its own term (thesis 6.4).
     """
 
-    asker: int  # the member that asked, perhaps the leader itself
+    asker: int  # the requesting member; may be the leader
     context: int
     read_index: int
     round: int
 
 
 class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How long the leader may read without asking (see ``leases``); times are ticks since its election."""
+    """The leader's read lease (see ``leader_lease``). Times are in ticks since its election."""
 
     now: int = 0
-    rounds: tuple[tuple[int, int], ...] = ()  # unconfirmed rounds, each with the time it was sent
-    start: int = -1  # when the newest confirmed round was sent; -1: none is
-    broken: bool = False  # a transfer was begun: somebody may campaign in spite of the lease
+    rounds: tuple[tuple[int, int], ...] = ()  # unconfirmed rounds and their send times
+    start: int = -1  # send time of the newest confirmed round; -1 if there is none
+    broken: bool = False  # a transfer was started, so its target may campaign despite the lease
 
 
 class Leadership(msgspec.Struct, frozen=True, gc=False):
-    """What only a leader knows. ``progress`` is aligned with ``configuration.members``."""
+    """Volatile state on leaders. ``progress`` is aligned with ``configuration.members``."""
 
     progress: tuple[Progress, ...]
     heartbeat_elapsed: int = 0
     read_round: int = 0  # the newest round sent; a round number is never used twice in a term
-    reads: tuple[PendingRead, ...] = ()  # in the order of asking
+    reads: tuple[PendingRead, ...] = ()  # in arrival order
     pending_conf_index: int = 0  # no configuration change is proposed before this entry is applied
-    uncommitted_bytes: int = 0  # of the proposals of this term; counted only when they are limited
-    transfer_target: int = 0  # who is to lead next; 0: no transfer is under way
+    uncommitted_bytes: int = 0  # of this term's proposals; tracked only if there is a limit
+    transfer_target: int = 0  # 0 if no leadership transfer is in progress
     transfer_elapsed: int = 0  # ticks since the transfer began
     lease: Lease | None = None  # None unless reads are served under a lease
 
 
 class RaftState(msgspec.Struct, frozen=True, gc=False):
-    """One node. Invariant: released_index <= commit_index <= last index; persisted_index <= last index;
-    base index <= applied_index <= released_index, but for the base index while a snapshot is installed.
+    """The state of one node.
+
+    Invariants: released_index <= commit_index <= last index; persisted_index <= last index; base index <=
+    applied_index <= released_index. The base index may be higher while a snapshot is being installed.
     """
 
     config: Config
     configuration: Configuration
     log: Log
     current_term: int = 0
-    voted_for: int = 0  # 0: nobody in this term
+    voted_for: int = 0  # 0: no vote in this term
     role: int = Role.FOLLOWER
-    leader_id: int = 0  # 0: none known
+    leader_id: int = 0  # 0: unknown
     commit_index: int = 0
     persisted_index: int = 0  # the log is durable up to here
-    released_index: int = 0  # handed out as ``Effects.committed`` up to here
-    applied_index: int = 0  # the state machine is there
-    election_elapsed: int = 0  # ticks since a leader was heard (leader: since the last quorum check)
+    released_index: int = 0  # delivered in ``Effects.committed`` up to here
+    applied_index: int = 0  # lastApplied
+    election_elapsed: int = 0  # ticks since the last message from a leader (leader: since CheckQuorum)
     election_timeout: int = 0  # ticks
-    campaigns: int = 0  # campaigns begun since the start, so that timeouts differ under pre-vote
-    granted: tuple[int, ...] = ()  # who votes for us in this campaign
+    campaigns: int = 0  # campaigns since the start; varies the timeout when PreVote keeps the term
+    granted: tuple[int, ...] = ()  # the voters that granted their vote in this campaign
     refused: tuple[int, ...] = ()
     conflict_term: int = 0  # the term in which the log was last truncated since the start
     leadership: Leadership | None = None
     snapshot: SnapshotMeta | None = None  # the newest durable state of the state machine
-    installing: SnapshotRequest | None = None  # the snapshot that the driver loads at present
-    asked: tuple[int, int] = (0, 0)  # session and entry of which the leader was asked whether it was lost
-    lease_guard: int = 0  # ticks for which a leader may rely on this node's refusing votes
+    installing: SnapshotRequest | None = None  # the snapshot that the driver is installing
+    asked: tuple[int, int] = (0, 0)  # session and index of the entry reported missing to the leader
+    lease_guard: int = 0  # remaining ticks in which this node rejects votes to protect a lease
 
 
 class Transition(NamedTuple):
-    """What one step makes of a state."""
+    """The result of one step."""
 
     state: RaftState
     effects: Effects
 
 
 class EffectsBuilder(msgspec.Struct):
-    """Effects under construction; what follows from old and new state is added at the end of a step."""
+    """Mutable effects of the current step. ``step`` adds those derived from the old and new state."""
 
     entries: tuple[Entry, ...] = ()
     send: tuple[Message, ...] = ()
@@ -175,12 +178,12 @@ class EffectsBuilder(msgspec.Struct):
     configuration: SnapshotMeta | None = None
 
     def refuse(self, rule: str, detail: str = "") -> None:
-        """Note that ``rule`` (a key of ``refusals.RULES``) stopped something."""
+        """Record a rejection. ``rule`` is a key of ``rejections.RULES``."""
         self.refusals += (Rejection(rule, detail),)
 
 
 def election_timeout(config: Config, term: int, campaigns: int) -> int:
-    """Draw a timeout in ticks from [election_ticks, 2 * election_ticks): a hash, so nothing to save."""
+    """Return a pseudorandom timeout in [election_ticks, 2 * election_ticks). A hash needs no RNG state."""
     key = f"{config.seed}/{config.node_id}/{term}/{campaigns}".encode()
     draw = int.from_bytes(blake2b(key, digest_size=8).digest(), "big")
     return config.election_ticks + draw % config.election_ticks
@@ -190,7 +193,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def state_digest(state: RaftState) -> bytes:
-    """A 16 byte digest of all that decides the future of this node; equal in every process and hash seed."""
+    """Return a 16-byte digest of the node's whole state, independent of the process and hash seed."""
     rest: list[object] = [
         state.log.digest() if name == "log" else getattr(state, name) for name in state.__struct_fields__
     ]

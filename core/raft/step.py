@@ -1,9 +1,8 @@
-"""``step``: one event in, a new state and its effects out. The only way a Raft node ever changes.
+"""``step``: the only state transition of a Raft node. It maps a state and an event to a state and effects.
 
-Which function handles what is a table. Terms are compared before a message is handled: a newer term makes
-anybody a follower, an older one is refused with the newer term. What follows from comparing the states
-before and after (what must be durable, what may be applied, whether the role changed) is derived once,
-here.
+Events and messages are dispatched through tables. Terms are compared first: a higher term makes the node a
+follower, and a message with a lower term is rejected. Effects that follow from the difference between the old
+and new state (what to persist, what to apply, role changes) are derived in one place, here.
 
 Source: Ongaro and Ousterhout 2014, section 5.1 and figure 2, "Rules for Servers".
 """
@@ -55,22 +54,22 @@ __all__ = ["NO_EFFECTS", "step"]
 
 NO_EFFECTS = Effects()
 _NO_DUTY = EffectsBuilder()
-_new = tuple.__new__  # half the price of the named tuple's own constructor
+_new = tuple.__new__  # twice as fast as the named tuple's constructor
 
 
 def step(state: RaftState, event: Event) -> Transition:
-    """Let ``event`` happen to ``state``. A function of its arguments; the old state stays valid.
+    """Process ``event``. This is a pure function; ``state`` remains valid.
 
     Returns:
-        The new state and what is owed to the world, in order of duty (see ``Effects``).
+        The new state and the effects that the driver must execute (see ``Effects``).
 
     Raises:
-        Corruption: a message proves that durable entries were lost or that a committed entry would be
-            replaced. The state is as before; the node must stop.
+        Corruption: A message proves that durable entries were lost, or would replace a committed entry. The
+            state is unchanged and the node must stop.
     """
     duty = EffectsBuilder()
     after: RaftState = _EVENTS[type(event)](state, event, duty)
-    # What is committed is handed out once the own disk has it, too, whichever of the two came last.
+    # Release entries once they are both committed and durable locally.
     if after.released_index < after.commit_index and after.released_index < after.persisted_index:
         after = replace(after, released_index=min(after.commit_index, after.persisted_index))
     if after is state and duty == _NO_DUTY:
@@ -79,18 +78,18 @@ def step(state: RaftState, event: Event) -> Transition:
 
 
 def _effects(before: RaftState, after: RaftState, duty: EffectsBuilder) -> Effects:
-    """Complete the duties of a step by what the two states tell."""
+    """Combine the collected effects with those derived from the old and new state."""
     hard_state = soft_state = None
     term = after.current_term
     if duty.entries or term != before.current_term or after.voted_for != before.voted_for:
-        # Only what is durable already: were the hint ahead, a write torn between it and the entries it
-        # speaks of would restart this node with a commit index over older, conflicting entries.
+        # Persist a commit index only for entries that are already durable. Otherwise a torn write could
+        # restart this node with a commit index that covers older, conflicting entries.
         hard_state = HardState(term, after.voted_for, after.released_index)
     if after.role != before.role or after.leader_id != before.leader_id or term != before.current_term:
         soft_state = SoftState(Role(after.role), after.leader_id, term)
     if after.released_index != before.released_index:
         first = before.released_index
-        if first < after.log.base_index:  # a snapshot stands for the rest
+        if first < after.log.base_index:  # the snapshot covers the earlier entries
             first = after.log.base_index
         committed = after.log.entries(first + 1, after.released_index)
     elif hard_state is None and soft_state is None and duty == _NO_DUTY:
@@ -134,7 +133,7 @@ def _receive(state: RaftState, event: Receive, duty: EffectsBuilder) -> RaftStat
         if state.leader_id != message.sender or state.role:  # a follower's role is 0
             if state.leadership is not None:
                 raise Corruption(
-                    f"node {message.sender:x} leads term {state.current_term}, and so does this node"
+                    f"node {message.sender:x} and this node are both leader of term {state.current_term}"
                 )
             state = election.become_follower(state, state.current_term, message.sender, duty)
         if state.config.read_only_lease:
@@ -144,10 +143,10 @@ def _receive(state: RaftState, event: Receive, duty: EffectsBuilder) -> RaftStat
 
 
 def _newer_term(state: RaftState, message: Message, duty: EffectsBuilder) -> RaftState | None:
-    """What a message of a newer term makes of us before it is handled (5.1); None: it is not handled at all.
+    """Step down for a message with a higher term (5.1). Return None if the message must be dropped.
 
-    A request for a vote that would disturb a leader does not even bring its term (thesis 4.2.3), nor does one
-    for a pre-vote (thesis 9.6).
+    The term is not adopted from a RequestVote that would disrupt a live leader (thesis 4.2.3), nor from a
+    PreVote (thesis 9.6).
     """
     if type(message) is VoteRequest:
         if not message.forced and election.protects_leader(state):
@@ -165,7 +164,7 @@ def _newer_term(state: RaftState, message: Message, duty: EffectsBuilder) -> Raf
 
 
 def _older_term(state: RaftState, message: Message, duty: EffectsBuilder) -> None:
-    """Refuse a message of an older term (5.1); tell its sender the newer one if that can matter to it."""
+    """Reject a message with a stale term (5.1), and send currentTerm back to a leader or candidate."""
     duty.refuse("term/stale", f"{type(message).__name__} of {message.sender} in term {message.term}")
     if type(message) is VoteRequest:
         duty.send_after_persist += (election.vote_refusal(state, message, "term/stale"),)
@@ -181,7 +180,7 @@ def _older_term(state: RaftState, message: Message, duty: EffectsBuilder) -> Non
         )
 
 
-# Handlers of one kind of event or message each; the key fixes the type of the second argument.
+# The handler for one event or message type. The table key determines the type of the second argument.
 _Handler = Callable[[RaftState, Any, EffectsBuilder], RaftState]
 
 _EVENTS: dict[type, _Handler] = {
@@ -217,5 +216,5 @@ _MESSAGES: dict[type, _Handler] = {
 _VOTES = (VoteRequest, VoteReply)
 # Only the leader of a term sends these.
 _FROM_LEADER = frozenset((AppendRequest, HeartbeatRequest, SnapshotRequest, TimeoutNow))
-# True and useful whatever the term.
+# These are valid in any term.
 _ANY_TERM = (ProposeRequest, ReadIndexRequest, ReadIndexReply, TransferRequest)

@@ -1,9 +1,9 @@
-"""Leadership transfer, as the leader does it.
+"""The leader's side of leadership transfer.
 
-The leader takes no more proposals, brings the target's log up to date with its own, and then tells it to
-campaign at once (``TimeoutNow``); ``election.on_timeout_now`` is the other side. The campaign is marked as
-forced, so that voters who still hear the old leader may help. When no election timeout later the old leader
-still leads, it goes on as before.
+The leader stops accepting proposals, brings the target's log up to date, and sends it ``TimeoutNow``
+(``election.on_timeout_now`` is the other side). The resulting campaign is marked as forced, so voters grant
+their votes although the old leader is alive. If the old leader still leads after one election timeout, it
+aborts the transfer.
 
 Source: thesis 3.10.
 """
@@ -20,7 +20,7 @@ __all__ = ["hand_over", "on_transfer_request", "tick", "transfer_leader"]
 
 
 def transfer_leader(state: RaftState, event: TransferLeader, duty: EffectsBuilder) -> RaftState:
-    """Hand over as leader, or tell the leader to."""
+    """Start a transfer if leader, otherwise forward the request to the leader."""
     if state.leadership is not None:
         return _start(state, state.leadership, event.target, duty)
     if state.leader_id == 0:
@@ -35,7 +35,7 @@ def transfer_leader(state: RaftState, event: TransferLeader, duty: EffectsBuilde
 
 
 def on_transfer_request(state: RaftState, message: TransferRequest, duty: EffectsBuilder) -> RaftState:
-    """Another member asks the leader to hand over; a node that does not lead ignores it."""
+    """Handle a forwarded transfer request. A node that is not the leader ignores it."""
     if state.leadership is None:
         duty.refuse("transfer/not-leader", f"to {message.target}")
         return state
@@ -63,7 +63,7 @@ def _start(state: RaftState, leadership: Leadership, target: int, duty: EffectsB
 
 
 def _most_up_to_date(state: RaftState, leadership: Leadership) -> int:
-    """The voter with the longest log, one that was heard lately if there is any; 0 when there is no other."""
+    """Return the other voter with the highest matchIndex, preferring active ones; 0 if there is none."""
     others = [
         peer
         for peer in leadership.progress
@@ -74,7 +74,7 @@ def _most_up_to_date(state: RaftState, leadership: Leadership) -> int:
 
 
 def hand_over(state: RaftState, duty: EffectsBuilder) -> None:
-    """Tell the target to campaign if it holds the whole log; if not yet, its answers lead here (3.10)."""
+    """Send TimeoutNow if the target is up to date. Called again on each of its responses (3.10)."""
     leadership = state.leadership
     assert leadership is not None
     target = leadership.transfer_target
@@ -84,7 +84,7 @@ def hand_over(state: RaftState, duty: EffectsBuilder) -> None:
 
 
 def tick(state: RaftState, leadership: Leadership, duty: EffectsBuilder) -> Leadership:
-    """Let one tick pass while a transfer is under way; give it up after an election timeout."""
+    """Advance the transfer timer, and abort the transfer after an election timeout."""
     elapsed = leadership.transfer_elapsed + 1
     if elapsed < state.config.election_ticks:
         return replace(leadership, transfer_elapsed=elapsed)

@@ -1,10 +1,9 @@
-"""The vocabulary of Raft here: entries, messages, events and effects, all frozen values.
+"""Immutable Raft types: entries, messages, events and effects.
 
-``step(state, event) -> Transition(state, effects)`` is the whole interface (see ``core.raft.step``).
-Names are those of figure 2 of Ongaro and Ousterhout 2014; what the figure lacks is named as in etcd.
-Node id 0 means "nobody" (no vote, no leader). Indexes and terms start at 1; 0 stands for "before the
-first". Structs are ``array_like``: they are what peer frames, the WAL and traces encode with
-msgspec's msgpack, so a field may only be appended, never moved.
+The whole interface is ``step(state, event) -> Transition(state, effects)`` (see ``core.raft.step``). Names
+follow figure 2 of Ongaro and Ousterhout 2014, and etcd where the figure has none. Node id 0 means "none" (no
+vote, no leader). Indexes and terms start at 1; 0 means "before the first". Peer frames, the WAL and traces
+encode these structs as msgpack arrays, so fields may be appended but never reordered.
 """
 
 from __future__ import annotations
@@ -72,12 +71,12 @@ class EntryKind(IntEnum):
     CONF_CHANGE = 1  # ``data`` is an encoded ``ConfChange``
 
 
-#: An index, a term, an id: what a decoder refuses below 0.
+#: An index, term or id. Decoders reject negative values.
 Natural: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One log entry. Empty ``data`` is the no-op a new leader appends (thesis 6.4)."""
+    """One log entry. An entry with empty ``data`` is a new leader's no-op (thesis 6.4)."""
 
     term: Natural
     index: Natural
@@ -86,7 +85,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ChangeKind(IntEnum):
-    """What a configuration change does to one member; etcd's AddNode, RemoveNode, AddLearnerNode."""
+    """The change to one member: etcd's AddNode, RemoveNode and AddLearnerNode."""
 
     ADD_VOTER = 0  # also: promote a learner
     REMOVE = 1
@@ -94,11 +93,11 @@ class ChangeKind(IntEnum):
 
 
 class TransitionKind(IntEnum):
-    """How a change of several members goes through the joint configuration; etcd's names."""
+    """How a change uses joint consensus. The names are etcd's."""
 
-    AUTO = 0  # simple when at most one voter changes, else joint and left by itself
-    IMPLICIT = 1  # joint, left by the leader once it is committed
-    EXPLICIT = 2  # joint, left by an empty ``ConfChange``
+    AUTO = 0  # simple if at most one voter changes, otherwise like IMPLICIT
+    IMPLICIT = 1  # joint; the leader leaves it automatically
+    EXPLICIT = 2  # joint; an empty ``ConfChange`` leaves it
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -107,10 +106,10 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ConfChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A change of the configuration (thesis chapter 4, joint as in section 6 of the paper).
+    """A configuration change (thesis chapter 4; joint consensus as in section 6 of the paper).
 
-    No ``changes``: leave the joint configuration. ``context`` is the proposer's own, opaque to Raft: for a
-    member of a cluster it is an encoded command (header and request), which the state machine applies.
+    Empty ``changes`` means "leave the joint configuration". ``context`` is opaque to Raft. A cluster member
+    stores an encoded command (header and request) in it, which the state machine applies.
     """
 
     changes: tuple[Change, ...] = ()
@@ -123,29 +122,29 @@ _change_decoder = msgspec.msgpack.Decoder(ConfChange)
 
 
 def encode_conf_change(change: ConfChange) -> bytes:
-    """The ``data`` of an entry of kind CONF_CHANGE."""
+    """Encode ``change`` as the ``data`` of a CONF_CHANGE entry."""
     return _change_encoder.encode(change)
 
 
 def decode_conf_change(data: bytes) -> ConfChange:
-    """The change that ``data`` encodes. Raises ``msgspec.MsgspecError`` when it encodes none."""
+    """Decode a CONF_CHANGE entry's ``data``. Raises ``msgspec.MsgspecError`` if it is malformed."""
     return _change_decoder.decode(data)
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a snapshot stands for: the log up to ``index``, and the configuration as applied there."""
+    """Snapshot metadata: the last included index and term, and the configuration applied at that index."""
 
     index: Natural
     term: Natural
     voters: tuple[int, ...]
     outgoing: tuple[int, ...] = ()  # the old voters while the configuration is joint
     learners: tuple[int, ...] = ()
-    learners_next: tuple[int, ...] = ()  # voters of ``outgoing`` that become learners when it is left
+    learners_next: tuple[int, ...] = ()  # voters of ``outgoing`` that become learners on leaving
     auto_leave: bool = False
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What must survive a crash besides the log. ``commit_index`` is a hint: losing it is safe."""
+    """Persistent state other than the log. ``commit_index`` is only a hint and is safe to lose."""
 
     current_term: int = 0
     voted_for: int = 0
@@ -154,12 +153,12 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class SoftState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     role: Role
-    leader_id: int  # 0: none known
+    leader_id: int  # 0: unknown
     current_term: int
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True, kw_only=True):
-    """Every message: from whom, to whom, and the sender's term (for pre-votes: the term asked for)."""
+    """Common message fields. ``term`` is the sender's term, or the proposed term in a PreVote."""
 
     sender: Natural
     to: Natural
@@ -167,30 +166,33 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True, kw_only=T
 
 
 class VoteRequest(_Message, frozen=True, array_like=True, tag="VoteRequest", kw_only=True):
-    """Also tells how far the candidate has committed, and the term of that entry (0: not told)."""
+    """RequestVote or PreVote. Also carries the candidate's commitIndex and its term (0 if not set)."""
 
     last_log_index: Natural
     last_log_term: Natural
     pre_vote: bool = False
-    forced: bool = False  # set by a leader's transfer: ignore the lease of the present leader
+    forced: bool = False  # set for a leadership transfer: ignore the current leader's lease
     commit_index: Natural = 0
     commit_term: Natural = 0
 
 
 class VoteReply(_Message, frozen=True, array_like=True, tag="VoteReply", kw_only=True):
-    """A refusal tells what the sender knows to be committed, as requests do (``election.hear_commit``)."""
+    """The response to RequestVote. A rejection carries commitIndex (``election.hear_commit``)."""
 
     vote_granted: bool
     pre_vote: bool = False
-    refusal: str = ""  # the rule that refused, "" when granted
-    commit_index: Natural = 0  # of a refusal; 0: not told
+    refusal: str = ""  # the rule that rejected the request; "" if granted
+    commit_index: Natural = 0  # set only in a rejection
     commit_term: Natural = 0
 
 
 class AppendRequest(_Message, frozen=True, array_like=True, tag="AppendRequest", kw_only=True):
-    """``session`` tells lives of one id apart: the entry by which the receiver joined under this leader, or 0
-    when it was there before. The reply repeats it, so that an answer from before a member was removed and
-    added again is not believed (bug ack-from-old-session)."""
+    """AppendEntries.
+
+    ``session`` distinguishes incarnations of one node id. It is the index of the entry that added the
+    receiver under this leader, or 0 if it was already a member. The response echoes it, so the leader can
+    discard a response sent before the member was removed and added again (bug ack-from-old-session).
+    """
 
     prev_log_index: Natural
     prev_log_term: Natural
@@ -200,8 +202,11 @@ class AppendRequest(_Message, frozen=True, array_like=True, tag="AppendRequest",
 
 
 class AppendReply(_Message, frozen=True, array_like=True, tag="AppendReply", kw_only=True):
-    """``match_index`` on success: prev_log_index + len(entries) of the request answered, durable.
-    On refusal ``prev_log_index`` names the refused request, and the hint the best place to try."""
+    """The response to AppendEntries.
+
+    On success, ``match_index`` is the request's prev_log_index + len(entries), and the log is durable up to
+    there. On rejection, ``prev_log_index`` identifies the request and the hint suggests where to retry.
+    """
 
     success: bool
     match_index: Natural = 0
@@ -209,37 +214,37 @@ class AppendReply(_Message, frozen=True, array_like=True, tag="AppendReply", kw_
     hint_index: Natural = 0
     hint_term: Natural = 0
     refusal: str = ""
-    session: Natural = 0  # of the request answered
+    session: Natural = 0  # echoed from the request
 
 
 class HeartbeatRequest(_Message, frozen=True, array_like=True, tag="HeartbeatRequest", kw_only=True):
-    leader_commit: Natural  # what the receiver has confirmed and is committed; 0: nothing to tell
-    context: Natural = 0  # the newest read round the reply confirms; 0: none
-    quiet: bool = False  # a notice of a new commit index: no reply is wanted
-    session: Natural = 0  # as in ``AppendRequest``: what ``leader_commit`` was confirmed in
-    lost: bool = False  # the receiver has said that it lacks what it has confirmed in this very session
-    commit_term: Natural = 0  # of the entry ``leader_commit``
+    leader_commit: Natural  # min(commitIndex, the receiver's matchIndex); 0 if not set
+    context: Natural = 0  # the ReadIndex round that the response confirms; 0 for none
+    quiet: bool = False  # only a commit notification: do not respond
+    session: Natural = 0  # as in ``AppendRequest``; the session that acknowledged ``leader_commit``
+    lost: bool = False  # the receiver reported missing an entry that it acknowledged in this session
+    commit_term: Natural = 0  # the term of the entry at ``leader_commit``
 
 
 class HeartbeatReply(_Message, frozen=True, array_like=True, tag="HeartbeatReply", kw_only=True):
     context: Natural = 0
-    lacks: Natural = 0  # a ``leader_commit`` that should be confirmed and is not in the log; 0: none
-    session: Natural = 0  # of the heartbeat that told it
+    lacks: Natural = 0  # the heartbeat's ``leader_commit`` if the log lacks that entry, otherwise 0
+    session: Natural = 0  # echoed from that heartbeat
 
 
 class ProposeRequest(_Message, frozen=True, array_like=True, tag="ProposeRequest", kw_only=True):
-    """Proposals forwarded to the leader; fire and forget, as in etcd."""
+    """Proposals forwarded to the leader. There is no response, as in etcd."""
 
     entries: tuple[bytes, ...]
-    conf_changes: tuple[bytes, ...] = ()  # encoded; taken after ``entries``
+    conf_changes: tuple[bytes, ...] = ()  # encoded; appended after ``entries``
 
 
 class SnapshotRequest(_Message, frozen=True, array_like=True, tag="SnapshotRequest", kw_only=True):
-    """The entries you need are gone: here is a snapshot (figure 13). Only the driver has its data.
+    """InstallSnapshot (figure 13). The message has only metadata; the drivers transfer the data.
 
-    The sending driver carries the data on a connection of its own, may replace ``meta`` by that of a newer
-    snapshot it really sends, and reports with ``SnapshotSent``. The receiving driver keeps the data aside
-    and delivers this message once all of it has arrived and been checked.
+    The sending driver uses a separate connection, may replace ``meta`` if it sends a newer snapshot, and
+    reports the result with ``SnapshotSent``. The receiving driver stages the data and delivers this message
+    after it has received and verified all of it.
     """
 
     meta: SnapshotMeta
@@ -247,17 +252,17 @@ class SnapshotRequest(_Message, frozen=True, array_like=True, tag="SnapshotReque
 
 
 class TransferRequest(_Message, frozen=True, array_like=True, tag="TransferRequest", kw_only=True):
-    """Forwarded to the leader: hand over to ``target`` (thesis 3.10)."""
+    """A request, forwarded to the leader, to transfer leadership to ``target`` (thesis 3.10)."""
 
     target: Natural
 
 
 class TimeoutNow(_Message, frozen=True, array_like=True, tag="TimeoutNow", kw_only=True):
-    """The leader hands over: campaign at once (thesis 3.10)."""
+    """Tells the target of a leadership transfer to campaign immediately (thesis 3.10)."""
 
 
 class ReadIndexRequest(_Message, frozen=True, array_like=True, tag="ReadIndexRequest", kw_only=True):
-    context: Natural  # chosen by the asking member; never reused within an incarnation
+    context: Natural  # chosen by the requesting member; never reused within an incarnation
 
 
 class ReadIndexReply(_Message, frozen=True, array_like=True, tag="ReadIndexReply", kw_only=True):
@@ -294,24 +299,24 @@ class Receive(_Event, frozen=True, array_like=True, tag="Receive"):
 
 
 class Propose(_Event, frozen=True, array_like=True, tag="Propose"):
-    """New entries from this member's clients, in order; forwarded when another member leads."""
+    """New entries from this member's clients, in order. A follower forwards them to the leader."""
 
     entries: tuple[bytes, ...]
 
 
 class ReadIndex(_Event, frozen=True, array_like=True, tag="ReadIndex"):
-    """Ask for a linearizable read point (thesis 6.4); answered by ``Effects.reads``."""
+    """Request a read index (thesis 6.4). The result arrives in ``Effects.reads``."""
 
     context: int
 
 
 class Persisted(_Event, frozen=True, array_like=True, tag="Persisted"):
-    """Everything that effects up to ``index`` of ``term`` asked to persist is durable.
+    """All effects up to the entry at ``index`` are durable.
 
-    ``(index, term)`` is the last entry written (its own term), so that an answer for entries that were
-    replaced meanwhile is known as stale. ``under`` is the core's current term when the newest of the
-    effects made durable was produced (0: not told): the same entry can be written, replaced and written
-    again, and only the term of the leader that asked tells the two writes apart.
+    ``(index, term)`` identifies the last entry written, so the core can ignore a report for entries that have
+    since been replaced. ``under`` is the core's currentTerm when the newest of these effects was produced (0
+    if not set). The same entry can be written, replaced and written again, and only this term distinguishes
+    the two writes.
     """
 
     index: int
@@ -322,9 +327,8 @@ class Persisted(_Event, frozen=True, array_like=True, tag="Persisted"):
 class Applied(_Event, frozen=True, array_like=True, tag="Applied"):
     """The state machine has applied the log up to ``index``.
 
-    The configuration follows here: every CONF_CHANGE entry newly covered takes effect, but for those in
-    ``refused`` (indexes), which the state machine applied as nothing. Every member's state machine must
-    refuse the same ones.
+    Every newly applied CONF_CHANGE entry takes effect, except those whose indexes are in ``refused``, which
+    the state machine rejected. All members must reject the same entries.
     """
 
     index: int
@@ -332,21 +336,21 @@ class Applied(_Event, frozen=True, array_like=True, tag="Applied"):
 
 
 class ProposeConfChange(_Event, frozen=True, array_like=True, tag="ProposeConfChange"):
-    """Propose to change the configuration; forwarded when another member leads."""
+    """Propose a configuration change. A follower forwards it to the leader."""
 
     change: ConfChange
 
 
 class TransferLeader(_Event, frozen=True, array_like=True, tag="TransferLeader"):
-    """Hand leadership to ``target`` (thesis 3.10); 0: to whichever voter is most up to date."""
+    """Transfer leadership to ``target`` (thesis 3.10); 0 selects the most up-to-date voter."""
 
     target: int
 
 
 class SnapshotReady(_Event, frozen=True, array_like=True, tag="SnapshotReady"):
-    """The state machine is durable up to ``meta.index`` (<= what is applied).
+    """The state machine is durable up to ``meta.index`` (<= lastApplied).
 
-    Entries up to ``release`` (<= ``meta.index``) may be forgotten; 0: none.
+    Entries up to ``release`` (<= ``meta.index``) may be compacted; 0 compacts nothing.
     """
 
     meta: SnapshotMeta
@@ -354,21 +358,21 @@ class SnapshotReady(_Event, frozen=True, array_like=True, tag="SnapshotReady"):
 
 
 class SnapshotInstalled(_Event, frozen=True, array_like=True, tag="SnapshotInstalled"):
-    """The snapshot that ``Effects.install`` asked for is durable and loaded up to ``index``."""
+    """The snapshot at ``index``, requested by ``Effects.install``, is durable and loaded."""
 
     index: int
 
 
 class SnapshotSent(_Event, frozen=True, array_like=True, tag="SnapshotSent"):
-    """The transfer to ``member`` ended; ``ok`` False: try again later."""
+    """The snapshot transfer to ``member`` ended. If ``ok`` is False, the leader retries later."""
 
     member: int
     ok: bool
-    index: Natural = 0  # of what was really sent, when that was newer than what was asked for
+    index: Natural = 0  # the index actually sent, if it was newer than the requested one
 
 
 class Unreachable(_Event, frozen=True, array_like=True, tag="Unreachable"):
-    """The connection to ``member`` was lost: what was in flight may be, too."""
+    """The connection to ``member`` was lost, so in-flight messages may be lost too."""
 
     member: int
 
@@ -397,26 +401,26 @@ class ReadState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Rejection(msgspec.Struct, frozen=True, array_like=True):
-    """Why something was refused or ignored, for traces and the player."""
+    """Why an input was rejected or ignored. Used by traces and the player."""
 
-    rule: str  # a key of core.raft.refusals.RULES, e.g. "vote/log-not-up-to-date"
+    rule: str  # a key of core.raft.rejections.RULES, e.g. "vote/log-not-up-to-date"
     detail: str
 
 
 class Effects(msgspec.Struct, frozen=True, array_like=True):
-    """What one step owes the world, in the order of duty.
+    """The actions that the driver must perform after one step.
 
-    1. ``hard_state`` and ``entries`` must be durable (entries replace the log from entries[0].index on).
-    2. ``send`` may leave at once (a leader's appends need not wait for its own disk, thesis 10.2.1).
-    3. ``send_after_persist`` may leave only when all of 1, of this and every earlier step, is durable.
-    4. ``committed`` may be applied, in order.
-    5. ``reads`` are confirmed read points; ``dropped_reads`` and ``dropped`` (proposals) did not happen
-       and will not: the driver may try again or answer that there is no leader.
-    6. ``soft_state`` is set when role, leader or term changed.
-    7. ``install``: load this snapshot, whose data came with a ``SnapshotRequest``, in place of state machine
-       and log, then answer ``SnapshotInstalled``. ``committed`` of later steps follows it.
-    8. ``dropped_conf_changes`` did not happen; a refusal names the rule. ``configuration`` is set when the
-       configuration in force changed.
+    1. Persist ``hard_state`` and ``entries``. The entries replace the log from entries[0].index on.
+    2. Send ``send`` immediately. A leader's AppendEntries need not wait for its own disk (thesis 10.2.1).
+    3. Send ``send_after_persist`` only when item 1 of this and every earlier step is durable.
+    4. Apply ``committed`` in order.
+    5. ``reads`` are confirmed read indexes. ``dropped_reads`` and ``dropped`` (proposals) did not and will
+       not take effect: retry them or report that there is no leader.
+    6. ``soft_state`` is set if the role, leader or term changed.
+    7. ``install``: replace the state machine and the log with this snapshot, whose data came with a
+       ``SnapshotRequest``, then deliver ``SnapshotInstalled``. ``committed`` of later steps follows it.
+    8. ``dropped_conf_changes`` were not appended; ``refusals`` names the rule. ``configuration`` is set if
+       the active configuration changed.
     """
 
     hard_state: HardState | None = None
@@ -431,4 +435,4 @@ class Effects(msgspec.Struct, frozen=True, array_like=True):
     refusals: tuple[Rejection, ...] = ()
     install: SnapshotMeta | None = None
     dropped_conf_changes: tuple[ConfChange, ...] = ()
-    configuration: SnapshotMeta | None = None  # index and term: of the entry that changed it
+    configuration: SnapshotMeta | None = None  # with the index and term of the entry that changed it

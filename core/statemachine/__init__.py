@@ -1,1 +1,1 @@
-"""State machines that users write: declared as classes, kept as rows, moved on by entries of the one log."""
+"""User-defined state machines: declared as classes, stored as rows, and driven by the shared Raft log."""

@@ -1,9 +1,8 @@
-"""Several calls in one entry of the log, so that what an entry costs is shared.
+"""Batch several calls into one log entry to amortize the per-entry cost.
 
-They stand there as they were sent (``CallManyRequest``), with the versions that were in force, in a
-``CallRequest`` of the machine ``**``, which nobody can define. Members say that they can carry such entries
-out as they say which machines they have, by the same name. So a member whose code is too old for them stops
-there, as before a machine that it lacks, and does not go on with a state of its own.
+The entry holds the ``CallManyRequest`` as sent, plus the active versions, in a ``CallRequest`` for the
+reserved state machine name ``**``. Members announce support for batches under that name, as they announce
+their state machines. A member whose code is too old therefore stops at such an entry instead of diverging.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from ..wire.proto import machines_pb2 as rpc
 __all__ = ["CALLS_MAX", "TOGETHER", "calls_in"]
 
 TOGETHER: Final = "**"
-#: Calls in one entry, which is applied in one go.
+#: Maximum number of calls per entry. An entry is applied without yielding.
 CALLS_MAX: Final = 1024
 
 

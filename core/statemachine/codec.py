@@ -29,7 +29,7 @@ _MSGPACK: Final = msgspec.msgpack.Encoder()
 
 
 class Codec:
-    """Writes and reads the values of one type. Raises ``TypeError`` for a type that nobody can write."""
+    """Encodes and decodes the values of one type. Raises ``TypeError`` for an unsupported type."""
 
     __slots__ = ("_validate", "decode", "frozen", "kind", "plain")
 
@@ -37,9 +37,9 @@ class Codec:
         self._validate = msgspec.msgpack.Decoder(kind).decode
         #: Decodes what ``encode`` returned.
         self.decode: Callable[[bytes], Any] = sorting_sets(self._validate, kind)
-        #: The type itself, where a value of exactly this type is read as it was written; else None.
+        #: The type itself if it is a primitive that round-trips unchanged; otherwise None.
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
-        self.frozen = is_frozen(kind)  # a value cannot change but by being replaced
+        self.frozen = is_frozen(kind)  # values are deeply immutable
         self.kind = kind
 
     def encode(self, value: Any) -> bytes:
@@ -52,20 +52,20 @@ class Codec:
 
 
 def refuse_keys(kind: Any) -> None:
-    """Raise ``TypeError`` for a type that has no form in JSON because of a dict in it."""
+    """Raise ``TypeError`` if the type contains a dict whose keys JSON cannot represent."""
     for one in type_parts(kind):
         if isinstance(one, types.DictType) and isinstance(one.key_type, _NO_JSON_KEYS):
-            raise TypeError("keys of a dict are text or numbers there: use a list of pairs")
+            raise TypeError("dict keys must be strings or numbers in JSON: use a list of pairs")
 
 
 def json_writer(kind: Any) -> Callable[[Any], bytes]:
-    """What writes answers of this type as JSON; raises ``TypeError`` as ``refuse_keys``."""
+    """Return a JSON encoder for results of this type. Raises ``TypeError`` like ``refuse_keys``."""
     refuse_keys(kind)
     return lambda value: _JSON.encode(with_sorted_sets(value))
 
 
 def _as_dict(value: Any) -> Any:
-    if hasattr(value, "keys"):  # a large dict of the state, see ``table``
+    if hasattr(value, "keys"):  # a dict field of the state; see ``table``
         return with_sorted_sets(dict(value))
     raise TypeError(f"a {type(value).__name__} cannot be sent to a client")
 
@@ -87,7 +87,7 @@ def classes_in(kind: Any) -> list[type]:
 
 
 def is_frozen(kind: Any) -> bool:
-    """Whether values of this type cannot be changed in place, nor anything in them."""
+    """Return whether values of this type are deeply immutable."""
     return all(
         isinstance(one, (*_PLAIN, types.UnionType, types.VarTupleType, types.TupleType, types.FrozenSetType))
         or (isinstance(one, types.StructType) and one.cls.__struct_config__.frozen)
@@ -96,7 +96,7 @@ def is_frozen(kind: Any) -> bool:
 
 
 def type_parts(kind: Any) -> Iterator[types.Type]:
-    """The type and all that it is made of, each once."""
+    """Yield the type and each of its component types once."""
     waiting: list[Any] = [types.type_info(kind)]
     seen: dict[int, Any] = {}
     while waiting:

@@ -1,4 +1,4 @@
-"""What a user writes: a class with fields, commands and queries.
+"""The user-facing API for state machines: a class with fields, commands and queries.
 
     class Counter(StateMachine):
         value: int = 0
@@ -12,9 +12,9 @@
         def read(self) -> int:
             return self.value
 
-By itself this is an ordinary class, to be tried in a test without any cluster: ``Counter().add(1)``. In a
-cluster every member has one, commands are entries of the log, and the annotated fields are the state. What a
-mistake in the class will lead to is said when it is defined, in a sentence that tells what to write instead.
+This is an ordinary class that can be tested without a cluster: ``Counter().add(1)``. In a cluster, every
+member has an instance, commands are log entries, and the annotated fields are the replicated state. Mistakes
+in the class are reported when it is defined, with a suggested fix.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _NAME = re.compile(r"[a-z][a-z0-9_-]{0,99}")
 
 
 class Method(Generic[P, R]):
-    """A method that clients can call by name; ``command`` or ``query``."""
+    """A method that clients can call by name: a ``command`` or a ``query``."""
 
     is_query: ClassVar[bool]
 
@@ -50,8 +50,8 @@ class Method(Generic[P, R]):
             raise TypeError(f"write @{kind} without arguments above a method")
         if iscoroutinefunction(function) or isasyncgenfunction(function) or isgeneratorfunction(function):
             raise TypeError(
-                f"{function.__qualname__}: a {kind} cannot be async or yield. It runs on every member between"
-                " two entries of the log, where nothing may wait: write a plain def, and wait in the client"
+                f"{function.__qualname__}: a {kind} cannot be async or yield, because it must not block "
+                "the apply loop: write a plain def, and wait in the client"
             )
         self.function = function
         self.name = function.__name__
@@ -79,10 +79,10 @@ class Method(Generic[P, R]):
         return f"<{type(self).__name__} {self.machine}.{self.name}>"
 
     def before(self, version: int) -> Callable[[Function], Function]:
-        """Let the decorated method be this one until ``version`` of the machine is in force.
+        """Use the decorated method instead of this one until ``version`` of the state machine is active.
 
-        Entries that were made until then are carried out by it for ever, so that a member that reads its log
-        again comes to the state that the others have. It may take other arguments.
+        Entries logged before then are always applied by the decorated method, so a member that replays its
+        log reaches the same state as the others. It may take different arguments.
         """
 
         def keep(function: Function) -> Function:
@@ -93,7 +93,7 @@ class Method(Generic[P, R]):
 
 
 class command(Method[P, R]):
-    """Declare a method that changes the state: a call is an entry of the log, applied by every member.
+    """Declare a method that changes the state. Each call is a log entry that every member applies.
 
     Example::
 
@@ -114,7 +114,7 @@ class command(Method[P, R]):
 
 
 class query(Method[P, R]):
-    """Declare a method that only looks: a call is answered by one member, linearizably, without an entry.
+    """Declare a read-only method. One member serves each call, linearizably and without a log entry.
 
     Example::
 
@@ -132,14 +132,14 @@ class query(Method[P, R]):
 
 
 class Field:
-    """A field of the state, with the value that it has in the beginning."""
+    """A state field and its initial value."""
 
     def __init__(self, name: str, default: Any) -> None:
         self.name = name
         self.default = default
 
     def __get__(self, machine: StateMachine | None, owner: type) -> Any:
-        """Called where the instance holds no value yet: then it gets one."""
+        """Load the value on first access and cache it in the instance."""
         if machine is None:
             return self.default
         state = machine._state
@@ -149,18 +149,19 @@ class Field:
 
 
 class StateMachine:
-    """Base of replicated state machines.
+    """Base class of replicated state machines.
 
     Class arguments:
-        name: by which clients call it: small letters, digits, ``-`` and ``_``, at most 100. Without one it is
-            the class's own: ``JobQueue`` is ``job_queue``.
-        version: of the code, from 1. A higher one comes into force when every member has it.
+        name: the name that clients use: at most 100 lowercase letters, digits, ``-`` and ``_``. Defaults to
+            the class name in snake case: ``JobQueue`` becomes ``job_queue``.
+        version: the code version, starting at 1. A higher version becomes active once every member has it.
 
-    Annotated fields are the state, with the value that they begin with; a dict, list or set begins empty.
-    A ``dict`` may be as large as memory allows: only the entries that a command touches are written.
-    Everything else is written whole when it has changed. Types are those of msgspec: numbers (integers of 64
-    bits), text, bytes, dates, lists, sets, dataclasses, ``msgspec.Struct`` and so on. A set that is read from
-    a field or an argument iterates in sorted order, and ``pop`` removes its smallest element.
+    Annotated fields are the state, and their defaults are the initial values; a dict, list or set starts
+    empty. A ``dict`` may be as large as memory allows, because only the entries that a command touches are
+    written. Any other field is rewritten whole when it changes. The supported types are those of msgspec:
+    numbers (64-bit integers), strings, bytes, dates, lists, sets, dataclasses, ``msgspec.Struct`` and so on.
+    A set that is read from a field or an argument iterates in sorted order, and ``pop`` removes its smallest
+    element.
 
     Example::
 
@@ -176,13 +177,13 @@ class StateMachine:
     """
 
     __slots__ = ("__dict__", "_state")
-    _state: Any  # the ``State`` that fields are read from; None: the instance holds them itself
+    _state: Any  # the ``State`` that backs the fields; None for a standalone instance
 
     machine_name: ClassVar[str]
     machine_version: ClassVar[int]
 
     def __new__(cls) -> Self:
-        """An instance that stands by itself, for tests."""
+        """Create a standalone instance, for tests."""
         machine = super().__new__(cls)
         machine._state = None
         return machine
@@ -192,17 +193,17 @@ class StateMachine:
         cls.machine_name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).strip("_").lower()
         cls.machine_version = version
         if not _NAME.fullmatch(cls.machine_name):
-            raise ValueError(f"{cls.machine_name!r} is no name for a state machine: use a-z, 0-9, - and _")
+            raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
         if not 1 <= version < 1 << 31:
-            raise ValueError(f"{cls.__name__}: versions are whole numbers from 1, got {version!r}")
+            raise ValueError(f"{cls.__name__}: version must be a positive integer, got {version!r}")
         annotations = get_annotations(cls)
         for field, value in list(vars(cls).items()):
             if isinstance(value, Method):
                 value.machine = cls.machine_name
             elif field not in annotations and isinstance(value, dict | list | set) and field[:2] != "__":
                 raise TypeError(
-                    f"{cls.__name__}.{field} would be shared by all and replicated by nobody: give it a type,"
-                    f" e.g. {field}: {type(value).__name__}[...], and it is part of the state"
+                    f"{cls.__name__}.{field} is a mutable class variable and would not be replicated: "
+                    f"annotate it, e.g. {field}: {type(value).__name__}[...], to make it part of the state"
                 )
         for field, kind in annotations.items():
             if "ClassVar" in str(kind):
@@ -213,12 +214,12 @@ class StateMachine:
             elif container is not None:
                 default = _EMPTY[container[1]]()
             else:
-                raise TypeError(f"{cls.__name__}.{field} needs a value to begin with: {field}: {kind} = ...")
+                raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
             setattr(cls, field, Field(field, default))
 
     def upgrade(self, version: int) -> None:
-        """Make the state that of ``version`` out of the one before; for a new version to override.
+        """Migrate the state from the previous version to ``version``. Override this in a new version.
 
-        Called once for every version that comes into force, by every member at the same entry. What it
-        raises is undone, and the machine goes on in the version that it had.
+        Every member calls it at the same log entry, once for each version that becomes active. If it raises,
+        its changes are rolled back and the previous version stays active.
         """

@@ -1,4 +1,4 @@
-"""What a machine's class comes to: the types of its fields, and how each method is called from outside."""
+"""Introspect a state machine class: the types of its fields and the calling convention of its methods."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from .source_lint import lint_source
 __all__ = ["Definition", "Function", "Scalar", "definition_of"]
 
 _DICTS: Final = (dict, Mapping, MutableMapping)
-#: Levels of lists and objects in arguments. Python's own limit depends on who calls: members would disagree.
+#: Maximum nesting of arguments. Python's own limit depends on the call stack, so members could disagree.
 NESTED_MAX: Final = 100
-#: What is no bracket, texts with all that is in them, and then the brackets that open and close.
+#: Skips non-bracket characters and whole strings, then captures runs of opening and closing brackets.
 _BRACKETS: Final = re.compile(r'(?:[^"\[\]{}]++|"(?:[^"\\]++|\\.)*+"?)*+([\[{]*)([\]}]*)', re.DOTALL)
 
 
 class Function:
-    """A method that is called with JSON: a list of arguments, or an object of them by name.
+    """A method that is called with JSON: a list of positional arguments or an object of named ones.
 
     Args:
         records: the classes in the types of the fields of ``machine``.
@@ -45,7 +45,9 @@ class Function:
         fields: list[Any] = []
         for one in names:
             if one.kind not in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
-                raise TypeError(f"{function.__qualname__}: {one} cannot be sent: name each argument")
+                raise TypeError(
+                    f"{function.__qualname__}: the parameter {one} is not supported: name each argument"
+                )
             kind = hints.get(one.name, Any)
             fields.append((one.name, kind) if one.default is one.empty else (one.name, kind, one.default))
         self._names = [one.name for one in names]
@@ -61,14 +63,14 @@ class Function:
         self.signature = f"({shown})" + (f" -> {_Shown(self.result)!r}" if "return" in hints else "")
 
     def call(self, machine: StateMachine, arguments: str) -> bytes:
-        """Call the method; its answer as JSON. Raises what it raises, and as ``read``."""
+        """Call the method and return its result as JSON. Propagates its exceptions and those of ``read``."""
         given = self.read(arguments)
         if self._by_position:
             return self._write(self.run(machine, *astuple(given)))
         return self._write(self.run(machine, **asdict(given)))
 
     def read(self, arguments: str) -> msgspec.Struct:
-        """The arguments as fields; raises ``RpcError`` with what is wrong."""
+        """Decode the arguments into a struct. Raises ``RpcError`` if they are invalid."""
         if len(arguments) > NESTED_MAX and _is_too_deep(arguments):
             text = f"{self.function.__qualname__}{self.signature}: nested more than {NESTED_MAX} levels deep"
             raise RpcRejected(Status.INVALID_ARGUMENT, text)
@@ -82,7 +84,7 @@ class Function:
         return found
 
     def _named(self, arguments: str) -> str:
-        """What is wrong with a list of arguments, by name instead of place; "": it is no list."""
+        """Describe the error in an argument list by parameter name; return "" if it is not a list."""
         try:
             given = msgspec.json.decode(arguments, type=list[msgspec.Raw])
             if len(given) > len(self._names):
@@ -96,15 +98,15 @@ class Function:
 
 
 class Scalar(NamedTuple):
-    """A field that is written whole."""
+    """A field that is stored in a single row."""
 
-    row: bytes  # its name
+    row: bytes  # the row key
     codec: Codec
-    default: bytes  # as written
+    default: bytes  # encoded
 
 
 class Definition:
-    """One class: its ``fields``, its ``tables`` (fields of type dict), its methods."""
+    """One state machine class: its ``fields``, its ``tables`` (dict fields) and its methods."""
 
     def __init__(self, machine: type[StateMachine]) -> None:
         self.machine = machine
@@ -113,7 +115,7 @@ class Definition:
         self.codes = codes_of(machine)
         self.description = cleandoc(machine.__doc__ or "")
         self.fields: dict[str, Scalar] = {}
-        self.plain: dict[str, type] = {}  # fields whose values are numbers, text and the like
+        self.plain: dict[str, type] = {}  # fields of primitive types
         self.tables: dict[str, Codec] = {}
         self.methods: dict[str, Method[..., Any]] = {}
         self._functions: dict[tuple[str, int], Function] = {}
@@ -150,7 +152,7 @@ class Definition:
             if get_origin(kind) in _DICTS or kind in _DICTS:
                 self.tables[name] = Codec(tuple.__class_getitem__(get_args(kind) or (Any, Any)))
                 if default:
-                    raise TypeError("a dict begins empty; fill it by a command")
+                    raise TypeError("a dict must start empty; fill it in a command")
             else:
                 codec = Codec(kind)
                 if codec.plain is not None:
@@ -160,7 +162,7 @@ class Definition:
             raise TypeError(f"{where} cannot be replicated: {problem}") from None
 
     def function(self, method: str, version: int) -> Function:
-        """What a method did while ``version`` was in force; ``KeyError``: there is no such method."""
+        """Return the implementation of a method at ``version``. Raises ``KeyError`` for an unknown method."""
         found = self._functions.get((method, version))
         if found is None:
             one = self.methods[method]
@@ -171,7 +173,7 @@ class Definition:
 
 
 def _is_too_deep(json: str) -> bool:
-    """More than ``NESTED_MAX`` lists and objects are open at once."""
+    """Return whether lists and objects are nested more than ``NESTED_MAX`` levels deep."""
     if json.count("[") + json.count("{") <= NESTED_MAX:
         return False
     depth = 0
@@ -184,20 +186,20 @@ def _is_too_deep(json: str) -> bool:
 
 
 def definition_of(machine: type[StateMachine]) -> Definition:
-    """Read a class; raises ``TypeError`` with what cannot be replicated or called, and what to do."""
+    """Validate a class and return its definition. Raises ``TypeError`` with the problem and a fix."""
     if not (isinstance(machine, type) and issubclass(machine, StateMachine)):
-        raise TypeError(f"need a class made from tercet.StateMachine, such as Counter, got {machine!r}")
+        raise TypeError(f"expected a subclass of tercet.StateMachine, got {machine!r}")
     checked: Definition = _checked(cast(Any, machine))
     return checked
 
 
-@lru_cache  # simulations ask again for each world
+@lru_cache  # simulations call this for every world
 def _checked(machine: Any) -> Definition:
     if machine.__init__ is not object.__init__:
         raise TypeError(
-            f"{machine.__name__} has an __init__ (@dataclass makes one, too), which would run again whenever"
-            " a member starts, and hide the state that it has: give fields their first value in the class, as"
-            " in value: int = 0"
+            f"{machine.__name__} has an __init__ (@dataclass generates one too), which would run at every "
+            "member start and hide the stored state: set initial values in the class, as in value: int = "
+            "0"
         )
     definition = Definition(machine)
     definition.lint()
@@ -208,7 +210,7 @@ def _hints(owner: Any, name: str) -> dict[str, Any]:
     try:
         return get_type_hints(owner, include_extras=True)
     except NameError as problem:
-        text = f"{name}: a type cannot be found ({problem}); define it at the top of the file"
+        text = f"{name}: cannot resolve a type annotation ({problem}); define the type at module level"
         raise TypeError(text) from None
 
 
@@ -228,11 +230,11 @@ def _writer(function: Callable[..., Any], kind: Any) -> Callable[[Any], bytes]:
     try:
         return json_writer(kind)
     except TypeError as problem:
-        raise TypeError(f"{function.__qualname__}: its answer cannot be sent as JSON: {problem}") from None
+        raise TypeError(f"{function.__qualname__}: its result cannot be sent as JSON: {problem}") from None
 
 
 class _Shown:
-    """A type as people write it."""
+    """Formats a type as it is written in source code."""
 
     def __init__(self, kind: Any) -> None:
         self._text = str(kind) if get_args(kind) else getattr(kind, "__name__", str(kind))

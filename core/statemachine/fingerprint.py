@@ -1,12 +1,12 @@
-"""What the commands of a machine do, as short texts that are the same on every member.
+"""Fingerprints of state machine commands, which detect a code change without a version bump.
 
-Members that carry out a command with different code come apart for ever, and nobody notices. It happens when
-somebody changes a class and forgets its version. So members say which code they have, as they say which
-methods (``Machines.having``), and who has another one for the same version stops before it applies anything.
+Members that apply a command with different code diverge silently and permanently. Each member therefore
+announces its fingerprints along with its methods (``Machines.having``). A member with a different fingerprint
+for the same version stops before it applies anything.
 
-What counts is how a command is written, and what it uses of its class and its module; no comment, no line
-break, no docstring. What only queries use may change at any time. Source is read as a traceback reads it:
-Python's instructions would not do, since they change when a line is broken elsewhere.
+A fingerprint covers the syntax tree of a command and of everything that it uses from its class and module. It
+ignores comments, formatting, docstrings, and code that only queries use. It is computed from the source
+because bytecode changes with line breaks.
 """
 
 from __future__ import annotations
@@ -24,17 +24,18 @@ from .declare import Method, StateMachine
 
 __all__ = ["codes_of", "contradicts", "is_code"]
 
-#: Codes are compared where this is the same: Python's syntax tree differs between minor versions. Count the
-#: last number up when this module reads code in another way, or releases of Tercet refuse each other.
+#: Only fingerprints with the same scheme are compared, because the syntax tree differs between Python minor
+#: versions. Increment the last number when this algorithm changes, or Tercet releases will reject each other.
 _READING: Final = f"{sys.version_info.major}.{sys.version_info.minor}-1"
 _PLAIN: Final = (bool, int, float, str, bytes, type(None))
-_LEVELS_MAX: Final = 4  # of lists in lists; what is deeper may contain itself
+_LEVELS_MAX: Final = 4  # nesting limit for constants, which may be cyclic
 
 
 def codes_of(machine: type[StateMachine]) -> list[str]:
-    """For each command, and ``upgrade``, ``counter.add#1/3.11-1=0f3a...``: version, Python's, a digest.
+    """Return a fingerprint for each command and for ``upgrade``, such as ``counter.add#1/3.11-1=0f3a...``.
 
-    Nothing when there is no source, as for a class that was typed in.
+    The parts are the name, version, scheme and digest. The list is empty if the source is unavailable, as for
+    a class defined interactively.
     """
     classes = [one for one in machine.__mro__ if one not in (StateMachine, object)]
     if not _definition(classes[0]):
@@ -49,24 +50,24 @@ def codes_of(machine: type[StateMachine]) -> list[str]:
 
 
 def is_code(name: str) -> bool:
-    """Of what a member says that it has, this is no machine and no method."""
+    """Return whether an announced name is a fingerprint rather than a state machine or method."""
     return "#" in name
 
 
 def contradicts(one: str, other: str) -> bool:
-    """Both are codes of the same command and version, and differ."""
+    """Return whether the two are different fingerprints of the same command and version."""
     return one != other and is_code(one) and one.partition("=")[0] == other.partition("=")[0]
 
 
 class _Walk:
-    """From a method to all that it uses, each thing once."""
+    """Traverses everything that a method uses, visiting each name once."""
 
     def __init__(self, classes: list[type]) -> None:
         self._classes = classes
         self._seen: set[tuple[str, str]] = set()
 
     def attribute(self, name: str) -> Iterator[str]:
-        """What the machine has by this name, and its bases, which ``super()`` may mean."""
+        """Yield the definitions of ``name`` in the class and in its bases, which ``super()`` can reach."""
         if self._is_new("", name):
             for one in self._classes:
                 if name in vars(one):
@@ -85,7 +86,7 @@ class _Walk:
                 yield from self._variable(name, module)
 
     def _variable(self, name: str, module: str) -> Iterator[str]:
-        """What a name means in a module; modules and what comes from them are left out."""
+        """Yield the definition of a module-level name, without following imports."""
         names = vars(sys.modules[module])
         if name not in names or name.startswith("__"):
             return
@@ -103,7 +104,7 @@ class _Walk:
 
 
 class _Part:
-    """A statement of a class, or a whole function."""
+    """One statement of a class body, or a whole function."""
 
     def __init__(self, tree: ast.stmt) -> None:
         nodes = list(ast.walk(tree))
@@ -113,9 +114,9 @@ class _Part:
         self.defines = {tree.name} if isinstance(tree, ast.FunctionDef) else set(self.variables)
 
 
-@lru_cache  # Python reads a whole file for each class
+@lru_cache  # ``getsource`` parses the whole file for each class
 def _definition(value: type | FunctionType) -> list[_Part]:
-    """What is written in a class or function, without docstrings; nothing where there is no source."""
+    """Return the parts of a class or function without docstrings; empty if the source is unavailable."""
     try:
         text = getsource(value)
         [tree] = ast.parse(f"if 1:\n{text}" if text[0].isspace() else text).body
@@ -130,7 +131,7 @@ def _definition(value: type | FunctionType) -> list[_Part]:
 
 
 def _written(value: Any, levels: int = _LEVELS_MAX) -> str:
-    """A value, the same in every process. Sets are sorted; of what is no plain value the type counts."""
+    """Return a process-independent repr: sets are sorted, and non-primitive values reduce to their type."""
     if isinstance(value, _PLAIN):
         return repr(value)
     if not levels or not isinstance(value, tuple | list | frozenset | set | dict):

@@ -1,8 +1,7 @@
 """Reject functions that use a clock, randomness or I/O, by the global names in their bytecode.
 
-``Definition.lint`` applies this to every function in the call graph of a method. The simulator
-(``sim.machines``) finds calls that go through other modules: it replays the log with another clock, random
-state and hash seed.
+``Definition.lint`` applies this to every function in the call graph of a method. The simulator finds calls
+that go through other modules: it replays the log with another clock, random state and hash seed.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from typing import Any, Final
 
 __all__ = ["parse_definition", "refuse_outside", "reject_varying_defaults"]
 
-_ANSWER: Final = "every member would get another answer. Let the caller pass it in"
-_DEEP: Final = "Python counts levels otherwise on every member. Count them yourself"
-_WAIT: Final = "every member would wait for it, and all clients. Let the caller do it, and pass in what came"
-#: Full names, as patterns, and what is wrong with them; the first that fits counts.
+_ANSWER: Final = "the result would differ between members. Pass it in as an argument"
+_DEEP: Final = "the available stack depth differs between members. Count the depth explicitly"
+_WAIT: Final = "it would block every member and all clients. Do it in the client and pass the result in"
+#: Patterns of qualified names and the reason to reject them ("": allowed). The first match wins.
 _RULES: Final = (
     (r"random\.Random|os\.path\..*|uuid\.(UUID|uuid3|uuid5)|urllib\.parse\..*", ""),
     (r"time\.(time|monotonic|perf_counter|process_time)(_ns)?|time\.(localtime|gmtime|ctime)", _ANSWER),
@@ -35,7 +34,7 @@ _RULES: Final = (
 
 
 def refuse_outside(function: Callable[..., Any]) -> None:
-    """Raise ``TypeError`` for a method that calls what is not the same, or not quick, on every member."""
+    """Raise ``TypeError`` if a function uses a nondeterministic or blocking call."""
     _reject_calls(function.__qualname__, function.__code__, {**_builtins(function), **function.__globals__})
 
 
@@ -94,7 +93,7 @@ def _builtins(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def _calls(code: CodeType, names: dict[str, Any]) -> Iterator[tuple[str, int]]:
-    """Full names of the globals that the code looks at, with their attributes, and the lines."""
+    """Yield the qualified name, with attributes, and the line of each global that the code reads."""
     path, line = "", 0
     for step in (*dis.get_instructions(code), None):
         if step is not None and path and step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
@@ -112,7 +111,7 @@ def _calls(code: CodeType, names: dict[str, Any]) -> Iterator[tuple[str, int]]:
 
 
 def _full_name(value: Any) -> str:
-    """``module`` or ``module.name``; functions that are methods of a hidden object, as in ``random``, too."""
+    """Return ``module`` or ``module.name``, also for bound methods of a hidden object, as in ``random``."""
     name = getattr(value, "__name__", "")
     if isinstance(value, ModuleType):
         return str(name)

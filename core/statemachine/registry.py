@@ -1,9 +1,9 @@
-"""All machines of one member: their states, which version of each is in force, and what every member has.
+"""The user state machines of one member: their states, their active versions, and each member's support.
 
-Each member says through the log which machines its code has (``MachinesOfMember``). A version comes into
-force with the entry by which the last member says that it has it; until then the older one does everything,
-on new members by what ``Method.before`` keeps. So no entry ever asks for what some member cannot do. Where
-that happens all the same, because a member was started with less than it had, it stops and says so.
+Each member announces its state machines through the log (``MachinesOfMember``). A version becomes active at
+the entry in which the last member announces it. Until then the older version handles all calls, on upgraded
+members through ``Method.before``. No entry therefore requires code that a member lacks. If a member is
+restarted with less code than it announced, it stops with an error at such an entry.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .table import older_than_the_log
 __all__ = ["Machines", "UnsupportedByMembers", "renumbered_rows", "restored_rows", "saved_rows"]
 
 _ROWS: Final = "machine"  # machine NUL row
-_VERSIONS: Final = "machine_version"  # machine -> the version in force
+_VERSIONS: Final = "machine_version"  # machine -> active version
 _HAD: Final = "machines_of_member"  # member -> its machines and methods
 
 _RESULT: Final = b"\x12"  # the field ``result`` of a ``CallResponse``
@@ -40,7 +40,7 @@ Row = tuple[str, bytes, bytes]
 
 
 class UnsupportedByMembers(RpcRejected):
-    """Some members cannot carry out a call, so it may not get into the log."""
+    """Some members do not support a call, so it must not be proposed."""
 
     def __init__(self, what: str, lacking: Iterable[MemberView]) -> None:
         names = ", ".join(member.name or f"{member.id:x}" for member in lacking) or "a member"
@@ -52,21 +52,21 @@ def _unknown(
     name: str, method: str, definition: Definition | None, known: Mapping[str, Definition]
 ) -> RpcRejected:
     if definition is not None:
-        text = f"{name} has no command or query {method!r}; it has {', '.join(definition.methods)}"
+        text = f"{name} has no command or query {method!r}; available: {', '.join(definition.methods)}"
     elif known:
-        text = f"there is no machine {name!r} here; there is {', '.join(known)}"
+        text = f"unknown state machine {name!r}; available: {', '.join(known)}"
     else:
-        text = "this member has no machines of its own: start it with --machine FILE.py:CLASS"
+        text = "this member has no user state machines: start it with --machine FILE.py:CLASS"
     return RpcRejected(Status.NOT_FOUND, text)
 
 
 class Machines:
-    """The part of ``core.machine.Machine`` that users have written.
+    """The user-defined part of ``core.machine.Machine``.
 
     Args:
-        definitions: the classes that this member's code has. The states of others are kept as they are.
-        change: notes a row of the durable form (``Machine.change``).
-        log_index: of the entry that is applied now.
+        definitions: the classes loaded on this member. The rows of other state machines are preserved.
+        change: records a changed backend row (``Machine.change``).
+        log_index: returns the index of the entry being applied.
     """
 
     def __init__(
@@ -77,12 +77,14 @@ class Machines:
         log_index: Callable[[], int],
     ) -> None:
         self.definitions = {one.name: one for one in definitions}
-        #: Versions of machines, and 1 for each ``machine.method``, once every member has had them.
+        #: The active version of each state machine, and 1 for each ``machine.method`` that all members
+        #: announced.
         self.in_force: dict[str, int] = {}
-        self.problems: dict[str, str] = {}  # why a version could not come into force
-        #: Calls carried out of entries with several: such an entry is the work of up to a thousand others.
+        self.problems: dict[str, str] = {}  # why an upgrade failed, by state machine
+        #: The number of calls applied from batches. One batch entry can be as much work as about 1,000
+        #: others.
         self.done_together = 0
-        #: How long the answers to the newest calls were, on average: what to expect of the next.
+        #: The mean result size of the latest calls, as an estimate for the next ones.
         self.answer_bytes = 0
         self._members = members
         self._change = change
@@ -95,11 +97,13 @@ class Machines:
     # ---- reads
 
     def lacking(self, name: str, version: int = 1) -> list[MemberView]:
-        """The members that have not said that they have a machine, or a method (``machine.method``)."""
+        """Return the members that have not announced a state machine or a method (``machine.method``)."""
         return [one for one in self._members.all() if self._had.get(one.id, {}).get(name, 0) < version]
 
     def having(self) -> dict[str, int]:
-        """What this member has: machines with their versions, each method and each code with 1."""
+        """Return this member's announcement: state machines with their versions, methods and fingerprints
+        with 1.
+        """
         found = {one.name: one.version for one in self.definitions.values()}
         if found:
             found[TOGETHER] = 1
@@ -108,11 +112,11 @@ class Machines:
         return dict(sorted(found.items()))
 
     def version_for(self, request: rpc.CallRequest) -> int:
-        """The version that a call is for, having looked whether it can be carried out.
+        """Validate a call and return the version that it targets.
 
         Raises:
-            NotEverywhere: some member does not have the machine or the method (yet).
-            RpcError: there is no such thing, or the arguments are not those of the method.
+            UnsupportedByMembers: some member has not announced the state machine or the method.
+            RpcError: the method is unknown, or the arguments are invalid.
         """
         version = self._version_in_force(request.machine, request.method)
         function = self.definitions[request.machine].function(request.method, version)
@@ -129,26 +133,26 @@ class Machines:
         return version
 
     def together(self, request: rpc.CallManyRequest) -> rpc.CallRequest:
-        """Several commands as they stand in one entry; arguments are looked at when it is applied.
+        """Return the log request for a batch of commands. Arguments are validated when it is applied.
 
         Raises:
-            RpcError: not all of them can be called in one entry.
+            RpcError: the calls cannot be batched into one entry.
         """
         if TOGETHER not in self.in_force:
-            raise RpcRejected(Status.UNIMPLEMENTED, "some member cannot carry out several calls at once yet")
+            raise RpcRejected(Status.UNIMPLEMENTED, "not all members support batched calls yet")
         count = sum(len(calls.arguments) for calls in request.calls)
         if not 0 < count <= CALLS_MAX:
-            text = f"need 1 to {CALLS_MAX} calls at once, got {count}"
+            text = f"a batch must have 1 to {CALLS_MAX} calls, got {count}"
             raise RpcRejected(Status.INVALID_ARGUMENT, text)
         for calls in request.calls:
             calls.version = self._version_in_force(calls.machine, calls.method)
             if self.definitions[calls.machine].methods[calls.method].is_query:
-                text = f"{calls.machine}.{calls.method} is a query: call it by itself"
+                text = f"{calls.machine}.{calls.method} is a query and cannot be batched"
                 raise RpcRejected(Status.INVALID_ARGUMENT, text)
         return rpc.CallRequest(machine=TOGETHER, version=1, together=request)
 
     def describe(self) -> list[rpc.MachineInfo]:
-        """What this member can be asked to call."""
+        """Describe the state machines and methods that this member offers."""
         return [
             rpc.MachineInfo(
                 name=one.name, version=one.version, in_force=self.in_force.get(one.name, 0),
@@ -166,7 +170,7 @@ class Machines:
         ]  # fmt: skip
 
     def is_due(self) -> bool:
-        """A version could come into force: who lacked it is no member any more. Any announcement does it."""
+        """Return whether a member removal has unblocked a version. Any announcement will activate it."""
         return any(
             self.in_force.get(name, 0) < version
             and name not in self.problems
@@ -176,7 +180,7 @@ class Machines:
         )
 
     def had_by(self, member_id: int) -> Mapping[str, int] | None:
-        """What a member has said that it has; None: nothing yet."""
+        """Return a member's announcement, or None if it has made none."""
         return self._had.get(member_id)
 
     def announcements(self) -> Iterable[tuple[int, Mapping[str, int]]]:
@@ -188,7 +192,7 @@ class Machines:
         return self._rows.get(name, {})
 
     def query(self, request: rpc.CallRequest) -> bytes:
-        """Answer a query of a machine that is in force; the body of a ``CallResponse``."""
+        """Run a query on an active state machine and return the body of a ``CallResponse``."""
         state = self._state(request.machine)
         function = state.definition.function(request.method, self.in_force[request.machine])
         return _body(state.query(function, request.arguments))
@@ -196,7 +200,7 @@ class Machines:
     # ---- entries
 
     def handlers(self) -> dict[int, Callable[[bytes], tuple[bytes, Delta]]]:
-        """By command."""
+        """Return the apply handler for each command type."""
         return {Command.MACHINE_CALL: self._call, Command.MACHINES_OF_MEMBER: self._take_announcement}
 
     def _call(self, payload: bytes) -> tuple[bytes, Delta]:
@@ -210,9 +214,11 @@ class Machines:
         return _body(result), ()
 
     def _call_together(self, several: Sequence[rpc.Calls]) -> bytes:
-        """Each in its turn, done or refused by itself; the body of a ``CallManyResponse``."""
+        """Apply the calls in order, each succeeding or failing independently; return a ``CallManyResponse``
+        body.
+        """
         keys = [(calls.machine, calls.method, calls.version) for calls in several]
-        prepared = [self._ready.get(key) or self._prepare(*key) for key in keys]  # all, or nothing is done
+        prepared = [self._ready.get(key) or self._prepare(*key) for key in keys]  # fail before any effect
         log_index = self._log_index()
         response, count = rpc.CallManyResponse(), 0
         for (state, function), calls in zip(prepared, several, strict=True):
@@ -227,7 +233,7 @@ class Machines:
         return body
 
     def _prepare(self, name: str, method: str, version: int) -> tuple[State, Function]:
-        """What carries out a call, to be kept until another version is in force."""
+        """Resolve a call to its state and function, and cache them until the active version changes."""
         if not version or self.in_force.get(name) != version:
             raise MACHINE_CHANGED.with_traceback(None)
         definition = self.definitions.get(name)
@@ -240,7 +246,7 @@ class Machines:
         return found
 
     def _take_announcement(self, payload: bytes) -> tuple[bytes, Delta]:
-        """Note what a member has, and let come into force what all have now."""
+        """Record a member's announcement and activate the versions that all members now have."""
         said = rpc.MachinesOfMember.FromString(payload)
         self._had[said.member_id] = {
             name: version for name, version in sorted(said.versions.items()) if not self._contradicted(name)
@@ -257,33 +263,33 @@ class Machines:
         return b"", ()
 
     def _contradicted(self, code: str) -> bool:
-        """Some member has said before that a command has another code in this version."""
+        """Return whether a member has announced a different fingerprint for this command and version."""
         return any(contradicts(code, name) for had in self._had.values() for name in had)
 
     def _refuse_changed_code(self) -> None:
-        """Raise ``CannotApply`` if this member would do something else with an entry than the others."""
+        """Raise ``CannotApply`` if a command's code differs from what other members announced."""
         for one in self.definitions.values():
             for code in filter(self._contradicted, one.codes):
                 name, version = one.machine.__name__, one.version
                 method = code.partition("#")[0].removeprefix(f"{one.name}.")
                 raise CannotApply(
-                    f"{name}.{method} has changed and {name} is still version {version}: this member would no"
-                    f" longer do what the others do. Make it class {name}(tercet.StateMachine,"
-                    f" version={version + 1}), and keep what commands did until then with `before`, or start"
-                    " with the old file"
+                    f"{name}.{method} has changed and {name} is still version {version}: this member "
+                    f"would diverge from the others. Declare class {name}(tercet.StateMachine, "
+                    f"version={version + 1}) and keep the old behavior with `before`, or start with the "
+                    "old file"
                 )
 
     def _raise_version(self, name: str, common: int) -> None:
-        """Go up to the version that all members have, one at a time."""
+        """Upgrade one version at a time to the highest version that all members have."""
         for version in range(self.in_force.get(name, 0) + 1, common + 1):
             if self.having().get(name, 0) < version:
                 raise CannotApply(
-                    f"version {version} of the machine {name} comes into force with entry"
-                    f" {self._log_index()}, and this member does not have it: start it with --machine"
-                    " FILE.py:CLASS of that version"
+                    f"version {version} of the state machine {name} becomes active at entry "
+                    f"{self._log_index()}, but this member does not have it: start it with --machine "
+                    "FILE.py:CLASS of that version"
                 )
             try:
-                if version > 1:  # never of a method
+                if version > 1:  # methods always have version 1
                     self._state(name).upgrade(version, self._log_index())
             except RpcError as refused:
                 self.problems[name] = refused.message
@@ -305,10 +311,10 @@ class Machines:
             state = self._states[name] = State(self.definitions[name], rows, change)
         return state
 
-    # ---- the durable form
+    # ---- persistence
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
-        """Who takes back the rows of each bucket."""
+        """Return the row loader of each bucket."""
         return {_ROWS: self._load_row, _VERSIONS: self._load_version, _HAD: self._load_announcement}
 
     def _load_row(self, key: bytes, value: bytes) -> None:
@@ -322,10 +328,10 @@ class Machines:
         self._had[int.from_bytes(key, "big")] = msgspec.msgpack.decode(value, type=dict[str, int])
 
     def loaded(self) -> None:
-        """All rows are there: read them now, as it may take a while and nobody waits yet.
+        """Finish loading. Builds the states now, because this is slow and no request is waiting yet.
 
         Raises:
-            CannotApply: a command has changed, and the version of its machine has not.
+            CannotApply: a command has changed without a version bump.
         """
         self._refuse_changed_code()
         for name in self._rows:
@@ -333,11 +339,11 @@ class Machines:
                 self._state(name)
 
     def scan(self, bucket: str) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of one bucket by key, as a backend gives them."""
+        """Yield one bucket's rows by key, as a backend does."""
         return ((key, value) for found, key, value in self.rows() if found == bucket)
 
     def rows(self) -> list[Row]:
-        """The durable form as it is now, sorted."""
+        """Return all current rows, sorted."""
         found = [(_VERSIONS, key.encode(), msgspec.msgpack.encode(one)) for key, one in self.in_force.items()]
         found += [(_HAD, _member(key), msgspec.msgpack.encode(had)) for key, had in self._had.items()]
         for name, rows in self._rows.items():
@@ -348,9 +354,9 @@ class Machines:
 def saved_rows(
     scan: Callable[[str], Iterable[tuple[bytes, bytes]]],
 ) -> Callable[[], Iterable[tuple[bytes, bytes]]] | None:
-    """The machines' rows for a snapshot in etcd's form, by key; None when there are none.
+    """Return a function that yields the rows for an etcd snapshot by key; None if there are none.
 
-    What members have said that they have is left out: a restored cluster has other members.
+    Announcements are omitted, because a restored cluster has different members.
     """
     if not any(True for _ in scan(_VERSIONS)):
         return None
@@ -360,10 +366,10 @@ def saved_rows(
 
 
 def renumbered_rows(entries: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """The rows that ``saved_rows`` gave, for a cluster whose log begins anew.
+    """Renumber the output of ``saved_rows`` for a cluster whose log starts over.
 
-    Entries of dicts are named by the log. They keep their order, and come before all that the new log adds:
-    with their old names some of them would be overwritten.
+    Dict entries are keyed by log index, so the new log would overwrite some of them. After renumbering they
+    keep their order and precede all new entries.
     """
     last, number = b"", 0
     for key, value in entries:
@@ -377,7 +383,7 @@ def renumbered_rows(entries: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[by
 
 
 def restored_rows(entries: Iterable[tuple[bytes, bytes]]) -> Iterator[Row]:
-    """The rows that ``saved_rows`` gave."""
+    """Convert the output of ``saved_rows`` back to backend rows."""
     for name, value in entries:
         bucket, _, key = name.partition(b"/")
         if bucket.decode() in (_ROWS, _VERSIONS):
@@ -389,11 +395,11 @@ def _member(member_id: int) -> bytes:
 
 
 def _body(result: bytes) -> bytes:
-    """A ``CallResponse`` without its header."""
+    """Encode a ``CallResponse`` without its header."""
     return _RESULT + encode_varint(len(result)) + result
 
 
 def _refused(place: int, error: RpcError) -> rpc.Refusal:
-    """What is told of a command that did nothing."""
-    text = error.message.encode(errors="replace").decode()  # it is the user's, and may be no text for others
+    """Encode the error of one failed call in a batch."""
+    text = error.message.encode(errors="replace").decode()  # user text may contain surrogates
     return rpc.Refusal(place=place, code=error.code, message=text)

@@ -8,7 +8,7 @@ The rules apply to every function of a ``CallGraph`` whose source is available:
   command creates is a built-in one until the command returns.
 - No conversion through the local time zone, and no ``assert`` under ``python -O``.
 
-This is a lint, not a proof. The simulator (``sim.machines``) and the corruption check find what it misses.
+This is a lint, not a proof. The simulator and the corruption check find what it misses.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""One machine's state: its rows, and the instance through which the user's methods see and change them.
+"""The state of one state machine: its rows, and the instance through which user methods access them.
 
-A call works on a draft. If the method returns, the rows that differ become the state; if it raises, nothing
-has happened. What is in no row does not exist: the instance is emptied after each call, so a member that was
-restarted or got a snapshot knows as much as one that has been there from the start.
+Each call is a transaction. If the method returns, the changed rows are committed; if it raises, the state is
+unchanged. Only the rows persist: the instance is cleared after each call, so a member that restarted or
+installed a snapshot has the same state as any other.
 
 An exception is the result of a command only if every member gets it. If it comes from the host instead
 (memory, stack, a signal handler, a missing module), the member stops with ``CannotApply`` and applies the
@@ -32,11 +32,11 @@ _HOST_ERRORS: Final = (MemoryError, RecursionError, ImportError, SystemError, Ke
 
 
 class State:
-    """The state of one machine.
+    """The state of one state machine.
 
     Args:
-        rows: what there is; becomes this object's to change.
-        change: notes a row that has changed, None: gone.
+        rows: the existing rows; this object takes ownership.
+        change: records a changed row; a value of None is a deletion.
     """
 
     def __init__(
@@ -51,13 +51,13 @@ class State:
         self._tables: dict[str, Table[Any, Any]] = {
             name: Table(name.encode() + b"\0", codec, rows) for name, codec in definition.tables.items()
         }
-        #: Values that calls of the same entry have left, and that are in no row yet (``commands``).
+        #: Values set by earlier calls of the same batch that are not written to rows yet (``commands``).
         self._plain: dict[str, Any] = {}
         self._machine: StateMachine = definition.machine()
         self._machine._state = self
 
     def load(self, name: str) -> Any:
-        """The value of a field, for this call."""
+        """Return the value of a field for the current call."""
         if name in self._plain:
             return self._plain[name]
         field = self.definition.fields.get(name)
@@ -83,10 +83,10 @@ class State:
     def commands(
         self, function: Function, calls: Sequence[str], log_index: int
     ) -> tuple[list[bytes], dict[int, RpcError]]:
-        """Carry out a command several times, as ``command`` would; the answers, and the errors by place.
+        """Apply a command once per element of ``calls``; return the results, and the errors by position.
 
-        Numbers, text and the like stay in the instance from one call to the next, and are written behind the
-        last one: each call by itself would take twice as long.
+        This is equivalent to repeated ``command`` calls but twice as fast, because primitive values stay in
+        the instance between calls and are written after the last one.
         """
         machine = self._machine.__dict__
         answers: list[bytes] = []
@@ -111,9 +111,9 @@ class State:
         return answers, errors
 
     def _is_plain(self) -> bool:
-        """What the last call has looked at is numbers, text and the like, and may be written later.
+        """Return whether the last call touched only primitive values, whose write can be deferred.
 
-        Raises what ``Codec.encode`` would: numbers may be too large, and text none.
+        Raises like ``Codec.encode``, for example for an oversized integer or a string with surrogates.
         """
         machine, plain = self._machine.__dict__, self.definition.plain
         for name, value in machine.items():
@@ -123,7 +123,7 @@ class State:
         return True
 
     def _write(self, log_index: int) -> dict[bytes, bytes | None]:
-        """Make the draft the state, and leave only what is plain in the instance; the rows that differ."""
+        """Commit pending changes and return the changed rows. Only primitive values stay in the instance."""
         machine, plain = self._machine.__dict__, self.definition.plain
         for name, value in self._plain.items():
             machine.setdefault(name, value)
@@ -144,7 +144,7 @@ class State:
         self._keep(changes, log_index)
 
     def query(self, function: Function, arguments: str) -> bytes:
-        """Answer a query; raises ``RpcError``."""
+        """Run a query and return its result as JSON. Raises ``RpcError``."""
         try:
             answer = function.call(self._machine, arguments)
             if self._changes(0):
@@ -164,23 +164,23 @@ class State:
         if cause is None:
             return _refusal(function, problem)
         if not isinstance(cause, Exception):
-            raise cause  # the program is told to exit
+            raise cause  # the process must exit
         raise CannotApply(
             f"entry {log_index}: {function.__qualname__} of the state machine {self.definition.name} failed"
             f" with {cause!r}{_place(function, cause)}. Other members may not get this error, so this member"
             ' stops and applies the entry again when it restarts. See "A command that does not finish" in'
-            " docs/machines.md"
+            " docs/state-machines.md"
         ) from cause
 
     def forget(self) -> None:
-        """Drop the draft: what the last call did is undone."""
+        """Discard the uncommitted changes of the last call."""
         self._machine.__dict__.clear()
         self._machine.__dict__.update(self._plain)
         for table in self._tables.values():
             table.forget()
 
     def _changes(self, log_index: int) -> dict[bytes, bytes | None]:
-        """The rows that the draft changes; None: gone."""
+        """Return the rows that the current call changes; None means deleted."""
         found: dict[bytes, bytes | None] = {}
         fields, rows = self.definition.fields, self._rows
         replaced: list[tuple[Table[Any, Any], dict[Any, Any]]] = []
@@ -191,10 +191,12 @@ class State:
                 if data != rows.get(field.row, field.default):
                     found[field.row] = data
             elif name not in self._tables:
-                raise AttributeError(f"self.{name} is no field: declare it in the class, {name}: ... = ...")
+                raise AttributeError(
+                    f"self.{name} is not a field: declare it in the class, {name}: ... = ..."
+                )
             elif value is not self._tables[name]:
                 replaced.append((self._tables[name], dict(value)))
-        for table, entries in replaced:  # only now: one may have got what another one held
+        for table, entries in replaced:  # deferred, because one table may be assigned to another
             table.replace(entries)
         for table in self._tables.values():
             if table.touched:
@@ -208,7 +210,7 @@ class State:
             self._change(name, data)
 
     def _take(self, changes: dict[bytes, bytes | None], log_index: int) -> None:
-        """Make the draft the state."""
+        """Commit the changes to the rows and table indexes."""
         rows = self._rows
         for name, data in changes.items():
             if data is None:
@@ -265,7 +267,7 @@ def _is_from_signal_handler(problem: BaseException) -> bool:
 
 
 def _refusal(function: Callable[..., Any], problem: BaseException) -> RpcError:
-    """The answer to a call that has failed, and so did nothing. A ``Rejected`` speaks for itself."""
+    """Convert the exception of a failed call to its RPC error. A ``Rejected`` keeps its own message."""
     if isinstance(problem, RpcError):
         return problem.with_traceback(None)
     text = str(problem) or type(problem).__name__
@@ -276,7 +278,7 @@ def _refusal(function: Callable[..., Any], problem: BaseException) -> RpcError:
 
 
 def _place(function: Callable[..., Any], problem: BaseException) -> str:
-    """The last line of the function's own file that led to it."""
+    """Format the innermost traceback location in the function's own file."""
     trace, place = problem.__traceback__, ""
     own = function.__code__.co_filename
     while trace is not None:

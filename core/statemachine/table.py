@@ -1,10 +1,10 @@
-"""A ``dict`` of the state, as large as memory allows: each entry is a row, read when somebody looks at it.
+"""A dict field of a state machine. Each entry is a separate row that is decoded on access.
 
-During a call, what is written stays in a draft; ``changes`` tells which rows differ then, ``forget`` drops
-the draft. Values are made anew from their rows for each call: no member remembers more than its disk holds.
+Writes are buffered during a call: ``changes`` returns the changed rows, and ``forget`` discards the buffer.
+Values are decoded from their rows for each call, so no member holds state that is not on disk.
 
-Rows are named by where the entry was made: the index of the log and a number. So entries are in the order in
-which they were added, as in any dict, on every member and after a restart.
+A row is keyed by the log index that inserted it and a sequence number. Entries therefore keep insertion
+order, as in any dict, on every member and after a restart.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ _PLACE: Final = Layout(">QI")
 
 
 def older_than_the_log(number: int) -> bytes:
-    """What ends the name of a row that was there before the first entry of the log."""
+    """Return the key suffix for a row that precedes the first log entry."""
     return _PLACE.pack(0, number)
 
 
 class Table(MutableMapping[K, V]):
-    """One field of type dict.
+    """One dict field.
 
     Args:
-        prefix: with which the names of its rows begin.
-        codec: of ``tuple[K, V]``.
-        rows: all rows of the machine, to read from.
+        prefix: the key prefix of its rows.
+        codec: the codec of ``tuple[K, V]``.
+        rows: all rows of the state machine; only read here.
     """
 
     def __init__(self, prefix: bytes, codec: Codec, rows: dict[bytes, bytes]) -> None:
@@ -44,14 +44,14 @@ class Table(MutableMapping[K, V]):
         self._index: dict[K, bytes] = {
             codec.decode(rows[name])[0]: name for name in sorted(rows) if name.startswith(prefix)
         }
-        self._draft: dict[K, V] = {}  # what was written, or may have been changed in place
-        self._gone: dict[K, None] = {}  # of the index
-        self._new: dict[K, None] = {}  # in order
+        self._draft: dict[K, V] = {}  # values that were written, or may have been mutated in place
+        self._gone: dict[K, None] = {}  # deleted keys that are still in the index
+        self._new: dict[K, None] = {}  # inserted keys, in order
         self._stored: list[K] = []  # the keys of ``_new`` as they are decoded; set by ``changes``
-        self._placed = (0, 0)  # the last entry that added something, and how much: it may do so again
+        self._placed = (0, 0)  # the last log index that inserted rows, and how many
         self.written = False
 
-    # ---- a dict
+    # ---- dict interface
 
     def __getitem__(self, key: K) -> V:
         if key in self._draft:
@@ -112,24 +112,24 @@ class Table(MutableMapping[K, V]):
         return self
 
     def copy(self) -> dict[K, V]:
-        """An ordinary dict of the same entries."""
+        """Return a plain dict with the same entries."""
         return dict(self)
 
     def popitem(self) -> tuple[K, V]:
-        """Remove the entry that was added last, and return it."""
+        """Remove and return the most recently inserted entry."""
         for key in reversed(self):
             return key, self.pop(key)
         raise KeyError("popitem(): dictionary is empty")
 
     def clear(self) -> None:
-        """Remove everything."""
+        """Remove all entries."""
         self._gone = dict.fromkeys(self._index)
         self._new.clear()
         self._draft.clear()
         self.written = True
 
     def replace(self, entries: dict[K, V]) -> None:
-        """Hold these entries, and no others."""
+        """Replace the content with ``entries``."""
         self.clear()
         self.update(entries)
 
@@ -137,14 +137,14 @@ class Table(MutableMapping[K, V]):
 
     @property
     def touched(self) -> bool:
-        """Something may have changed."""
+        """Whether the current call may have changed the table."""
         return self.written or bool(self._draft)
 
     def changes(self, log_index: int) -> dict[bytes, bytes | None]:
-        """Return the rows that the draft changes, by name; None means deleted.
+        """Return the rows that the current call changes, by key; None means deleted.
 
         Args:
-            log_index: of the entry that is being applied.
+            log_index: the index of the entry being applied.
 
         Raises:
             TypeError: a new key would be another key after a restart, such as a UUID in ``dict[str, V]``.
@@ -171,11 +171,13 @@ class Table(MutableMapping[K, V]):
         return found
 
     def _first(self, log_index: int) -> int:
-        """The first free number at an entry, which may have carried out several upgrades."""
+        """Return the first free sequence number at a log index; one entry may run several calls or
+        upgrades.
+        """
         return self._placed[1] if self._placed[0] == log_index else 0
 
     def keep(self, log_index: int) -> None:
-        """Commit the draft after ``changes``; the caller updates the rows.
+        """Commit the buffered writes after ``changes``; the caller updates the rows.
 
         The index gets the decoded keys, so that it equals the index that a restarted member builds.
         """
@@ -188,7 +190,7 @@ class Table(MutableMapping[K, V]):
         self.forget()
 
     def forget(self) -> None:
-        """Drop the draft."""
+        """Discard the buffered writes."""
         self._draft.clear()
         self._gone.clear()
         self._new.clear()

@@ -1,1 +1,1 @@
-"""etcd's API 2 store: a tree of directories and values, moved on by the log like everything replicated."""
+"""etcd's v2 store: a replicated tree of directories and values."""

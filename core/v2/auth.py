@@ -1,9 +1,9 @@
-"""Users and roles of API 2, which have nothing to do with those of API 3: who may read and write which keys.
+"""Users, roles and key permissions of the v2 API, which are independent of v3 auth.
 
-They are kept as etcd keeps them: JSON in nodes below ``/2``, in a tree of their own that no client sees, and
-under the index of the keys. What is here are pure functions between what there is and what is asked for.
+As in etcd, they are JSON values in nodes under ``/2``. The nodes form a separate tree that clients cannot
+see, and share the index with the keys. All functions here are pure.
 
-Source: etcd's ``server/etcdserver/api/v2auth``; the answers are those of 3.4.23.
+Source: etcd's ``server/etcdserver/api/v2auth``; the responses match 3.4.23.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ __all__ = [
 USERS: Final = "/2/users"
 ROLES: Final = "/2/roles"
 ENABLED: Final = "/2/enabled"
-#: Made before the first user or role.
+#: Directories that are created before the first user or role.
 SETUP: Final = ("/2", USERS, ROLES)
 
-ROOT: Final = "root"  # a user, and the role that may do everything
-GUEST: Final = "guest"  # the role of who has no name
+ROOT: Final = "root"  # a user, and the role with all permissions
+GUEST: Final = "guest"  # the role of unauthenticated requests
 
 
 class PermissionDenied(Rejected):
-    """What etcd answers to a change of users and roles that cannot be; ``status`` is HTTP's."""
+    """etcd's error for an invalid change to users or roles; ``status`` is the HTTP status."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(f"auth: {text}")
@@ -58,7 +58,7 @@ class PermissionDenied(Rejected):
 
 
 class KeyRanges(msgspec.Struct, frozen=True):
-    """Keys, or with a star at the end all that begin so."""
+    """Permitted keys. A trailing ``*`` matches all keys with that prefix."""
 
     read: list[str] | None = None
     write: list[str] | None = None
@@ -73,7 +73,7 @@ class Permissions(msgspec.Struct, frozen=True):
 
 
 class Role(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A role, or what is to become of it."""
+    """A role, or a request to change one."""
 
     role: str
     permissions: Permissions = msgspec.field(default_factory=Permissions)
@@ -82,10 +82,10 @@ class Role(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class User(msgspec.Struct, frozen=True):
-    """A user, or what is to become of one."""
+    """A user, or a request to change one."""
 
     user: str
-    password: str | msgspec.UnsetType = msgspec.UNSET  # in the store: its hash
+    password: str | msgspec.UnsetType = msgspec.UNSET  # stored as a hash
     roles: list[str] | None = None
     grant: list[str] | msgspec.UnsetType | None = msgspec.UNSET
     revoke: list[str] | msgspec.UnsetType | None = msgspec.UNSET
@@ -99,7 +99,7 @@ _Found = TypeVar("_Found", User, Role)
 
 
 def enabled(tree: Tree) -> bool:
-    """Requests are checked."""
+    """Return whether v2 auth is enabled."""
     node = tree.nodes.get(ENABLED)
     return node is not None and node.value == "true"
 
@@ -122,7 +122,7 @@ def all_users(tree: Tree) -> list[str]:
 
 
 def all_roles(tree: Tree) -> list[str]:
-    """Root's is always there."""
+    """Return all role names, always including root."""
     return sorted([*_names(tree, ROLES), ROOT])
 
 
@@ -131,8 +131,10 @@ def _names(tree: Tree, directory: str) -> list[str]:
 
 
 def merged_user(old: User, asked: User, password: str) -> User:
-    """The user with other roles, or another password: its hash; "": the old one. Raises
-    ``PermissionDenied``."""
+    """Return the user with the requested changes. Raises ``PermissionDenied``.
+
+    ``password`` is the new hash, or "" to keep the old one.
+    """
     roles = _merged(
         old.roles, asked.grant or (), asked.revoke or (),
         lambda role: PermissionDenied(409, f"Granting duplicate role {role} for user {asked.user}"),
@@ -145,7 +147,7 @@ def merged_user(old: User, asked: User, password: str) -> User:
 
 
 def merged_role(old: Role, asked: Role) -> Role:
-    """The role with other permissions; raises ``PermissionDenied``."""
+    """Return the role with the requested permission changes. Raises ``PermissionDenied``."""
     grant, revoke = (asked.grant or Permissions()).kv, (asked.revoke or Permissions()).kv
 
     def duplicate(kind: str) -> Callable[[str], PermissionDenied]:
@@ -180,7 +182,7 @@ def _merged(
 
 
 def role_allows(role: Role, key: str, *, write: bool, recursive: bool = False) -> bool:
-    """Whether a role may read or write a key, or with ``recursive`` all that begins with it."""
+    """Return whether a role may read or write a key; with ``recursive``, all keys with that prefix."""
     if role.role == ROOT:
         return True
     ranges = role.permissions.kv.write if write else role.permissions.kv.read

@@ -1,6 +1,6 @@
-"""The errors of API 2 as data: number, HTTP status and text, as clients compare them.
+"""The errors of the v2 API: code, HTTP status and message. Clients compare all three.
 
-Source: etcd's ``server/v2error``; texts and statuses as recorded from 3.4.23.
+Source: etcd's ``server/v2error``; messages and statuses were recorded from 3.4.23.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ __all__ = ["Reason", "V2Error"]
 
 
 class Reason(IntEnum):
-    """``errorCode`` of an answer."""
+    """The ``errorCode`` of a response."""
 
     KEY_NOT_FOUND = 100
     TEST_FAILED = 101
@@ -59,12 +59,12 @@ _TEXTS: Final[Mapping[int, tuple[int, str]]] = {
 
 
 class V2Error(RpcRejected):
-    """A refusal: the store is as before.
+    """A rejected v2 request; the store is unchanged.
 
     Args:
-        reason: what is wrong.
-        cause: which key, or which value.
-        index: of the store at that moment; 0: the request did not get that far.
+        reason: the error code.
+        cause: the offending key or value.
+        index: the store's index at that time; 0 if the request did not reach the store.
     """
 
     def __init__(self, reason: Reason, cause: str = "", index: int = 0) -> None:

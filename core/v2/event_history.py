@@ -1,6 +1,6 @@
-"""The last changes of API 2 on a disk, many in a row: a row costs more than what it holds.
+"""Persist the v2 event history, with many events per row to amortize the per-row cost.
 
-A row has events in order, and the index of the last of them as its key. It is deleted once all of them
+A row holds events in order and is keyed by the index of the last one. It is deleted once all of its events
 are older than the history that a watch can request.
 """
 
@@ -18,21 +18,21 @@ from .values import Event, Node
 __all__ = ["PAST_BUCKET", "EventRows"]
 
 PAST_BUCKET: Final = "v2_past"
-#: Characters of keys and values with which a row is full; a single event may have more.
+#: A row is full at this many characters of keys and values; a single event may exceed it.
 ROW_SIZE: Final = 32 << 10
 
 _events: Final = msgspec.msgpack.Decoder(list[Event])
 
 
 class EventRows:
-    """Which rows there are."""
+    """Tracks the stored event rows."""
 
     def __init__(self) -> None:
         self._rows: deque[tuple[int, bytes]] = deque()  # index of the last event, and key
         self._loaded: list[Event] = []
 
     def add(self, events: Iterable[Event]) -> tuple[list[bytes], list[list[Event]]]:
-        """Keys and rows for new events."""
+        """Return the keys and rows for new events."""
         rows = list(_cut(events))
         keys = [row[-1].node.modified.to_bytes(8, "big") for row in rows]
         self._rows += ((row[-1].node.modified, key) for key, row in zip(keys, rows, strict=True))
@@ -56,7 +56,7 @@ class EventRows:
         self._loaded += row
 
     def settle(self) -> list[Event]:
-        """The events of the rows that were taken back, in order."""
+        """Finish loading and return the loaded events in order."""
         self._rows = deque(sorted(self._rows))
         loaded, self._loaded = self._loaded, []
         return sorted(loaded, key=lambda event: event.node.modified)

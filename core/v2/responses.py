@@ -1,4 +1,4 @@
-"""Answers of API 2 as bytes: JSON in the order, with the escapes and the line end of etcd."""
+"""Encode v2 responses as JSON with etcd's field order, escapes and trailing newline."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .values import Event, Node
 
 __all__ = ["error_json", "event_json", "go_json"]
 
-#: What Go's encoder writes in another way than others do, with an escaped backslash before it.
+#: Matches what Go's encoder escapes differently. Also consumes escaped backslashes.
 _ESCAPED: Final = re.compile(rb"[<>&]|\xe2\x80[\xa8\xa9]|\\.")
 _GO: Final = {
     b"<": b"\\u003c", b">": b"\\u003e", b"&": b"\\u0026", b"\xe2\x80\xa8": b"\\u2028",
@@ -38,19 +38,19 @@ class _Refusal(msgspec.Struct):
 
 
 def go_json(value: Any) -> bytes:
-    """Compact JSON, escaped as Go escapes it."""
+    """Encode compact JSON with Go's escapes."""
     data = _encode(value)
-    # Looking for a number takes a fifth of the time that looking for bytes does.
+    # Searching for an integer is 5 times faster than searching for a bytes object.
     if _BACKSLASH in data or _LESS in data or _GREATER in data or _AND in data or not data.isascii():
         return _ESCAPED.sub(lambda found: _GO.get(found[0], found[0]), data)
     return data
 
 
 def event_json(event: Event) -> bytes:
-    """What has been read or done."""
+    """Encode the response to a successful read or write."""
     return go_json(_Answer(event.action, event.node, event.previous)) + b"\n"
 
 
 def error_json(error: V2Error) -> bytes:
-    """Why a request was refused."""
+    """Encode an error response."""
     return go_json(_Refusal(error.reason, error.message, error.cause, error.index)) + b"\n"

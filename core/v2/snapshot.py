@@ -1,4 +1,4 @@
-"""The store of API 2 in a snapshot: the rows that a backend holds of it, but for its events."""
+"""The v2 store in a snapshot: its backend rows, without the event history."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from .store import INDEX_KEY, V2Store
 
 __all__ = ["restored_store", "saved_rows"]
 
-#: In the order of their names.
+#: Sorted by name.
 _BUCKETS: Final = ("v2", "v2_secrets")
 
 Rows = Iterable[tuple[bytes, bytes]]
 
 
 def saved_rows(scan: Callable[[str], Rows]) -> Callable[[], Rows] | None:
-    """All nodes, users and roles by key; None when there are none.
+    """Return a function that yields all nodes, users and roles by key; None if there are none.
 
     Args:
-        scan: gives the rows of a bucket by key: of one commit, or ``V2Store.scan``.
+        scan: yields a bucket's rows by key, from one backend commit or from ``V2Store.scan``.
     """
     if not any(key != INDEX_KEY for bucket in _BUCKETS for key, _ in scan(bucket)):
         return None
@@ -27,9 +27,9 @@ def saved_rows(scan: Callable[[str], Rows]) -> Callable[[], Rows] | None:
 
 
 def restored_store(rows: Rows) -> V2Store | None:
-    """The store whose rows were saved, all of them to be written again; None when there are none.
+    """Rebuild the store from saved rows, with all nodes marked dirty; return None if there are no rows.
 
-    A watch cannot begin before its index. Raises ``Corruption`` for what is no row of it.
+    A watch cannot start before the restored index. Raises ``Corruption`` for an invalid row.
     """
     store = V2Store()
     loaders = store.loaders()

@@ -1,8 +1,8 @@
-"""The store of API 2: the tree, the index that counts its changes, and the last 1,000 of them.
+"""The v2 store: the tree, the index that counts its changes, and the last 1,000 events.
 
-Every write that succeeds takes the next index; what the members say about themselves takes one, too
-(``count``), because etcd keeps them in this store. The last changes are a part of the state, so that a watch
-may begin in the past on every member, and after a restart.
+Every successful write takes the next index. Member updates take one too (``count``), because etcd stores
+members in this store. The event history is part of the replicated state, so a watch can start at a past index
+on any member and after a restart.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from .write import remove, rule_for
 
 __all__ = ["EVENTS_KEPT", "INDEX_KEY", "Dump", "V2Store"]
 
-#: Indexes whose events a watch can be told afterwards.
+#: The number of past indexes from which a watch can start.
 EVENTS_KEPT: Final = 1000
-#: Events that wait to be told; whoever tells them takes them after each batch of entries.
+#: Maximum number of unpublished events. The node drains them after each batch of entries.
 _UNTOLD_MAX: Final = 4096
 
 _BUCKET: Final = "v2"
 _SECRETS_BUCKET: Final = "v2_secrets"
-#: Of the row that is no node; the others are named by their paths.
+#: The key of the index row. All other rows are keyed by node path.
 INDEX_KEY: Final = b"index"
 
 Row = tuple[str, bytes, bytes | None]
@@ -43,7 +43,7 @@ _expiry = msgspec.msgpack.Decoder(Expiry)
 
 
 class Dump(msgspec.Struct, array_like=True):
-    """A whole store. Fields may only be appended."""
+    """The whole store. Fields may only be appended."""
 
     index: int = 0
     known_from: int = 1
@@ -53,40 +53,40 @@ class Dump(msgspec.Struct, array_like=True):
 
 
 class V2Store:
-    """One member's copy. Mutable; only the state machine changes it."""
+    """One member's copy of the store. Only the state machine modifies it."""
 
     def __init__(self) -> None:
         self.index = 0
         self.tree = Tree()
-        self.secrets = Tree()  # users and roles: see ``access``
-        #: The newest, those of the last ``EVENTS_KEPT`` indexes among them.
+        self.secrets = Tree()  # users and roles; see ``auth``
+        #: The latest events, including all those of the last ``EVENTS_KEPT`` indexes.
         self.events: deque[Event] = deque(maxlen=EVENTS_KEPT)
-        self.known_from = 1  # events before this index were never here
-        self.newest = Event("", Node())  # what the last write did, for who waits for it
-        #: Events that nobody has been told of yet.
+        self.known_from = 1  # this store never had events before this index
+        self.newest = Event("", Node())  # the result of the last write, for its proposer
+        #: Events not yet published to watchers.
         self.untold: deque[Event] = deque(maxlen=_UNTOLD_MAX)
-        #: This member's own counts, by etcd's names.
-        self.tally: defaultdict[str, int] = defaultdict(int)  # counts in a third of a Counter's time
-        self._saved_index = 0  # of the rows that were taken last
+        #: This member's local counters, under etcd's names.
+        self.tally: defaultdict[str, int] = defaultdict(int)  # 3 times faster than a Counter
+        self._saved_index = 0  # the index at the last ``take_rows``
         self._past = EventRows()
 
-    # ---- changes, by the state machine
+    # ---- writes, called by the state machine
 
     def count(self, changes: int) -> None:
-        """Something was written that etcd keeps in this store."""
+        """Advance the index for changes that etcd would record in this store."""
         self.index += changes
 
     def write(self, payload: bytes) -> None:
-        """Carry out a ``Write`` as it stands in the log.
+        """Apply an encoded ``Write`` from the log.
 
         Raises:
-            V2Error: it cannot be done; nothing was changed.
-            RpcError: it is none.
+            V2Error: the write is rejected; the store is unchanged.
+            RpcError: the payload cannot be decoded.
         """
         try:
             request = _write.decode(payload)
         except msgspec.MsgspecError:
-            raise rpc_errors.undecodable("a request of API 2") from None
+            raise rpc_errors.undecodable("a v2 request") from None
         name, rule = rule_for(request)
         tree = self.secrets if request.secret else self.tree
         try:
@@ -105,11 +105,11 @@ class V2Store:
             self._happened(event)
 
     def expire(self, payload: bytes) -> None:
-        """Carry out an ``Expiry``: what has got another TTL since it was counted stays."""
+        """Apply an ``Expiry``. Nodes whose TTL has changed since it was proposed are kept."""
         try:
             expiry = _expiry.decode(payload)
         except msgspec.MsgspecError:
-            raise rpc_errors.undecodable("an expiry of API 2") from None
+            raise rpc_errors.undecodable("a v2 expiry") from None
         tree = self.tree
         for path, end in expiry.nodes:
             if tree.ends.get(path) == end:
@@ -124,16 +124,16 @@ class V2Store:
 
     @property
     def remembered_from(self) -> int:
-        """The index from which on a watch may begin."""
+        """The oldest index at which a watch can start."""
         return max(self.known_from, self.index - EVENTS_KEPT + 1)
 
     # ---- reads
 
     def events_from(self, index: int) -> Iterator[Event]:
-        """The events with that index or a later one, in order.
+        """Return the events from ``index`` on, in order.
 
         Raises:
-            V2Error: EVENT_INDEX_CLEARED, some of them are gone.
+            V2Error: EVENT_INDEX_CLEARED if some of them are no longer in the history.
         """
         first = self.remembered_from
         if index < first > 1:
@@ -141,15 +141,15 @@ class V2Store:
             raise V2Error(Reason.EVENT_INDEX_CLEARED, cause, self.index)
         return (event for event in self.events if event.node.modified >= index)
 
-    # ---- the durable form
+    # ---- persistence
 
     def take_rows(self) -> Iterator[Row]:
-        """The rows that differ since the last call; None: gone. They are encoded when they are iterated."""
+        """Return the rows changed since the last call, encoded lazily. A value of None is a deletion."""
         found: list[tuple[str, Iterable[bytes | str], Iterable[Any]]] = []
         for bucket, tree in ((_BUCKET, self.tree), (_SECRETS_BUCKET, self.secrets)):
             touched, tree.touched = tree.touched, {}
             found += ((bucket, paths, repeat(None, len(paths))) for paths in tree.gone)
-            tree.gone = []  # what has come back since is touched, and told of after this
+            tree.gone = []  # recreated nodes are in ``touched`` and follow the deletions
             found.append((bucket, touched, list(map(tree.nodes.get, touched))))
         saved, self._saved_index = self._saved_index, self.index
         if self.index != saved:
@@ -164,7 +164,7 @@ class V2Store:
         return self.index, self.known_from
 
     def scan(self, bucket: str) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of a bucket by key, as a backend holds them; events are left out."""
+        """Yield a bucket's rows by key, as the backend stores them. Events are not included."""
         tree = {_BUCKET: self.tree, _SECRETS_BUCKET: self.secrets}[bucket]
         rows = {row_key(path): msgspec.msgpack.encode(node) for path, node in tree.nodes.items() if node.key}
         if bucket == _BUCKET:
@@ -172,9 +172,9 @@ class V2Store:
         yield from sorted(rows.items())
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
-        """By bucket, what takes a row back; ``settle`` must follow the last one.
+        """Return the row loader of each bucket. Call ``settle`` after the last row.
 
-        They raise ``Corruption`` for a row that cannot be decoded.
+        A loader raises ``Corruption`` if it cannot decode a row.
         """
         return {
             _BUCKET: partial(self._load, self.tree),
@@ -189,20 +189,20 @@ class V2Store:
             else:
                 tree.load(msgspec.msgpack.decode(value, type=Node))
         except (msgspec.MsgspecError, ValueError) as error:
-            raise Corruption(f"a node of API 2, key {key!r}: {error}") from error
+            raise Corruption(f"v2 node with key {key!r}: {error}") from error
 
     def settle(self) -> None:
-        """All rows have been taken back."""
+        """Finish loading after the last row."""
         self.events.extend(self._past.settle())
         self._saved_index = self.index
 
     def dump(self) -> Dump:
-        """Everything that members must agree about; equal states give equal values."""
+        """Return the replicated state. Equal states give equal dumps."""
         events = list(self.events_from(self.remembered_from))
         return Dump(self.index, self.known_from, self.tree.dump(), events, self.secrets.dump())
 
     def restore(self, dump: Dump) -> None:
-        """Become what was dumped; for an empty store."""
+        """Load a dump into this store, which must be empty."""
         self.index, self.known_from = dump.index, dump.known_from
         self.events.extend(dump.events)
         for node in dump.nodes:
@@ -213,7 +213,7 @@ class V2Store:
 
 
 def _encoded(found: Iterable[tuple[str, Iterable[bytes | str], Iterable[Any]]]) -> Iterator[Row]:
-    """Rows of buckets whose names are paths or keys, and whose values are None when they are gone."""
+    """Encode rows that are named by path or key. A value of None is a deletion."""
     for bucket, names, values in found:
         for name, value in zip(names, values, strict=True):
             key = row_key(name) if isinstance(name, str) else name

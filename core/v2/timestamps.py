@@ -1,7 +1,7 @@
-"""Moments as etcd writes them: RFC 3339 with up to nine digits behind the second, always in UTC.
+"""Timestamps in etcd's format: RFC 3339 in UTC, with up to 9 fractional digits.
 
-Counted as nanoseconds since 1970. The calendar is computed here because the core has no clock, and Python's
-has only microseconds.
+A timestamp is a number of nanoseconds since 1970. The calendar arithmetic is implemented here because the
+core may not use a clock module, and ``datetime`` has only microsecond precision.
 
 Source: https://howardhinnant.github.io/date_algorithms.html for days and dates.
 """
@@ -13,7 +13,7 @@ from typing import Final
 
 __all__ = ["SECOND", "moment_from_text", "moment_text"]
 
-#: Nanoseconds.
+#: One second in nanoseconds.
 SECOND: Final = 1_000_000_000
 _DAY: Final = 86_400
 _TEXT: Final = re.compile(
@@ -22,7 +22,7 @@ _TEXT: Final = re.compile(
 
 
 def moment_text(moment: int) -> str:
-    """For example 2026-12-18T01:27:26.06338913Z."""
+    """Format a timestamp, for example as 2026-12-18T01:27:26.06338913Z."""
     seconds, fraction = divmod(moment, SECOND)
     days, seconds = divmod(seconds, _DAY)
     year, month, day = _date(days)
@@ -32,10 +32,10 @@ def moment_text(moment: int) -> str:
 
 
 def moment_from_text(text: str) -> int:
-    """Raises ``ValueError`` for what is no such text."""
+    """Parse an RFC 3339 timestamp. Raises ``ValueError`` if it is malformed."""
     found = _TEXT.fullmatch(text)
     if found is None:
-        raise ValueError(f"no moment: {text!r}")
+        raise ValueError(f"invalid timestamp: {text!r}")
     year, month, day, hours, minutes, seconds = map(int, found.group(1, 2, 3, 4, 5, 6))
     fraction = int((found[7] or "0").ljust(9, "0"))
     offset = 60 * (60 * int(found[9]) + int(found[10])) if found[8] else 0
@@ -44,7 +44,7 @@ def moment_from_text(text: str) -> int:
 
 
 def _date(days: int) -> tuple[int, int, int]:
-    """Year, month and day; a year begins in March here, so that a leap day is its last."""
+    """Return year, month and day. Internally a year starts in March, so that a leap day comes last."""
     era, of_era = divmod(days + 719_468, 146_097)
     year = (of_era - of_era // 1460 + of_era // 36_524 - of_era // 146_096) // 365
     of_year = of_era - (365 * year + year // 4 - year // 100)

@@ -1,7 +1,7 @@
-"""The tree of API 2: every node by its path, and what each directory holds.
+"""The v2 tree: nodes by path, and the children of each directory.
 
-Paths are clean and begin with a slash; "/" is the root, which is always there. Directories on the way to a
-new node are made with it.
+Paths are normalized and start with a slash. The root "/" always exists. Missing parent directories are
+created with a new node.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ __all__ = ["Tree", "is_hidden", "parent_of"]
 
 
 def parent_of(path: str) -> str:
-    """The directory of a node other than the root."""
+    """Return the parent directory of a path other than the root."""
     return path[: path.rindex("/")] or "/"
 
 
 def is_hidden(path: str) -> bool:
-    """Its name begins with an underscore: only who knows it finds it."""
+    """Return whether the node's name starts with an underscore, which hides it from listings."""
     return path[path.rindex("/") + 1 :].startswith("_")
 
 
 class Tree:
-    """The nodes. Mutable; only the store changes it. Errors that it raises say no index."""
+    """The nodes of a store, which alone modifies them. Errors raised here carry no index."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {"/": Node(dir=True)}
-        self.children: dict[str, dict[str, None]] = {"/": {}}  # of each directory, oldest first
-        self.ends: dict[str, int] = {}  # the expiration of nodes that have one
-        #: Paths whose nodes differ since this was last emptied, but for those that were only taken out.
+        self.children: dict[str, dict[str, None]] = {"/": {}}  # per directory, oldest first
+        self.ends: dict[str, int] = {}  # expiration time of each node that has a TTL
+        #: Paths written since the last flush; excludes paths that were only deleted.
         self.touched: dict[str, None] = {}
-        #: The others, as they went together.
+        #: Paths deleted since the last flush, grouped by deletion.
         self.gone: list[list[str]] = []
 
     def find(self, path: str) -> Node:
-        """Raises ``V2Error``: KEY_NOT_FOUND with the first part that is missing, or NOT_DIR."""
+        """Return a node. Raises ``V2Error``: KEY_NOT_FOUND with the first missing component, or NOT_DIR."""
         node = self.nodes.get(path)
         if node is None:
             raise self._why_missing(path)
@@ -60,13 +60,13 @@ class Tree:
         return V2Error(Reason.KEY_NOT_FOUND, path)
 
     def put(self, node: Node, end: int) -> Node:
-        """Put a node in place of whatever file or directory is there; directories on the way must be.
+        """Insert or replace a node. Its parent directories must exist.
 
         Args:
-            end: its expiration; 0: none.
+            end: the expiration time; 0 for none.
 
         Returns:
-            The node as it is kept.
+            The node as stored.
         """
         path = node.key
         if end:
@@ -83,7 +83,7 @@ class Tree:
         return node
 
     def make_way(self, path: str, index: int) -> None:
-        """Make the directories above ``path`` that are missing; raises ``V2Error``: NOT_DIR."""
+        """Create the missing parent directories of ``path``. Raises ``V2Error`` (NOT_DIR)."""
         parent = parent_of(path)
         if parent in self.children:
             return
@@ -97,7 +97,7 @@ class Tree:
             self.put(Node(key=directory, dir=True, modified=index, created=index), 0)
 
     def remove(self, path: str) -> None:
-        """Take a node out, with all that is below it."""
+        """Remove a node and its subtree."""
         del self.children[parent_of(path)][path]
         gone, directories = [path], [path]
         while directories:
@@ -107,14 +107,14 @@ class Tree:
                 directories += [child for child in inside if child in self.children]
             else:
                 directories += [child for child in self.children if child in inside]
-        # There may be a million, so that no line of Python should run for each of them.
+        # There may be a million paths, so avoid a Python-level loop.
         deque(map(self.nodes.pop, gone), 0)
         if self.ends:
             deque(map(self.ends.pop, gone, repeat(None)), 0)
         self.gone.append(gone)
 
     def below(self, path: str) -> Iterator[str]:
-        """The paths of everything in a directory, each before what is in it."""
+        """Yield the paths of all descendants of a directory, parents before children."""
         waiting = [self.children.get(path, {})]
         while waiting:
             for child in waiting.pop():
@@ -123,19 +123,19 @@ class Tree:
                     waiting.append(self.children[child])
 
     def holds_more(self, path: str, most: int, *, recursive: bool) -> bool:
-        """Whether a listing of a node has more than so many others in it."""
+        """Return whether a listing of ``path`` has more than ``most`` nodes below it."""
         if not recursive:
             return len(self.children.get(path, ())) > most
         return len(self.nodes) > most and next(islice(self.below(path), most, None), None) is not None
 
     def copy(self) -> Tree:
-        """The nodes as they are now, quickly; ``link`` must come before anything else is asked of it."""
+        """Return a fast copy of the nodes. Call ``link`` on it before any other method."""
         found = Tree()
         found.nodes, found.ends = self.nodes.copy(), self.ends.copy()
         return found
 
     def link(self, top: str) -> None:
-        """Find out again what the directories from ``top`` on hold."""
+        """Rebuild the child index of the subtree at ``top``."""
         inside = f"{top.rstrip('/')}/"
         self.children = {top: {}}
         for path, node in self.nodes.items():
@@ -145,10 +145,10 @@ class Tree:
                     self.children.setdefault(path, {})
 
     def load(self, node: Node) -> None:
-        """Take a node back that was kept; in any order."""
+        """Load a stored node. Nodes may be loaded in any order."""
         path = node.key
         if not path:
-            return  # the root is always there
+            return  # the root always exists
         self.nodes[path] = node
         if node.dir:
             self.children.setdefault(path, {})
@@ -157,19 +157,19 @@ class Tree:
         self.children.setdefault(parent_of(path), {})[path] = None
 
     def dump(self) -> list[Node]:
-        """All nodes by path, for ``load``."""
+        """Return all nodes sorted by path, for ``load``."""
         return [self.nodes[path] for path in sorted(self.nodes)]
 
-    # ---- as clients see it
+    # ---- client views
 
     def at(self, node: Node, now: int) -> Node:
-        """A node with what is left of its time; a directory without what is in it."""
+        """Return the node with its remaining TTL at ``now``, without children."""
         if node.expiration is None:
             return node
         return msgspec.structs.replace(node, ttl=seconds_left(self.ends[node.key], now))
 
     def listing(self, path: str, now: int, *, recursive: bool, in_order: bool) -> Node:
-        """A node, and for a directory what is in it, but for hidden names; raises as ``find``."""
+        """Return a node and, for a directory, its non-hidden children. Raises like ``find``."""
         node = self.at(self.find(path), now)
         if not node.dir:
             return node

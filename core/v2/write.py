@@ -1,9 +1,9 @@
-"""etcd's rules for writing: what has to exist, what is replaced, what stays the same node.
+"""The semantics of etcd's v2 writes: preconditions, replacement and node identity.
 
-Each rule is a function of the tree, the request and the index that the write will have; it changes the tree
-and tells what happened, or raises ``V2Error`` and has changed nothing.
+Each rule is a function of the tree, the request and the index of the write. It either modifies the tree and
+returns the event, or raises ``V2Error`` and leaves the tree unchanged.
 
-Source: etcd's ``server/etcdserver/api/v2store/store.go`` and ``apply_v2.go``; seen on 3.4.23.
+Source: etcd's ``server/etcdserver/api/v2store/store.go`` and ``apply_v2.go``; verified against 3.4.23.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Rule: TypeAlias = Callable[[Tree, Write, int], Event]
 
 
 def rule_for(request: Write) -> tuple[str, Rule]:
-    """The rule that a request falls under, after the name of its count in ``/v2/stats/store``."""
+    """Return the request's counter name in ``/v2/stats/store`` and its rule."""
     compares = bool(request.prev_index or request.prev_value)
     if request.method == "POST":
         return _ADD
@@ -37,7 +37,7 @@ def rule_for(request: Write) -> tuple[str, Rule]:
 
 
 def _set(tree: Tree, request: Write, index: int) -> Event:
-    """Whatever file is there is replaced by a new node."""
+    """Create a node, replacing any existing file."""
     path = request.path
     before = tree.nodes.get(path)
     if before is None:
@@ -58,7 +58,7 @@ def _create(tree: Tree, request: Write, index: int) -> Event:
 
 
 def _add_in_order(tree: Tree, request: Write, index: int) -> Event:
-    """A name that sorts behind all that were made so before it."""
+    """Create an in-order key, which sorts after all earlier ones."""
     path = f"{request.path if request.path != '/' else ''}/{index:020d}"
     if path in tree.nodes:
         raise V2Error(Reason.NODE_EXIST, path)
@@ -78,7 +78,7 @@ def _update(tree: Tree, request: Write, index: int) -> Event:
         return _replace(tree, before, request, index, "update")
     if request.value:
         raise V2Error(Reason.NOT_FILE, request.path)
-    # A directory gets another TTL. The answer names an index that the directory itself does not get.
+    # Update a directory's TTL. The response has the new index, but the stored directory keeps its own.
     previous = tree.at(before, request.now)
     kept = tree.put(msgspec.structs.replace(before, expiration=None), request.expiration)
     shown = msgspec.structs.replace(tree.at(kept, request.now), modified=index)
@@ -90,7 +90,7 @@ def _swap(tree: Tree, request: Write, index: int) -> Event:
 
 
 def _replace(tree: Tree, before: Node, request: Write, index: int, action: str) -> Event:
-    """Give a file another value; it stays the same node."""
+    """Change the value of a file, keeping its created index."""
     value = before.value if request.refresh else request.value
     made = Node(key=before.key, value=value, modified=index, created=before.created)
     return _put(tree, made, request, action, tree.at(before, request.now))
@@ -116,14 +116,14 @@ def _delete_compared(tree: Tree, request: Write, index: int) -> Event:
 
 
 def remove(tree: Tree, node: Node, now: int, index: int, action: str) -> Event:
-    """Take a node out with all that is below it: one event."""
+    """Remove a node and its subtree, producing one event."""
     previous = tree.at(node, now)
     tree.remove(node.key)
     return Event(action, Node(key=node.key, dir=node.dir, modified=index, created=node.created), previous)
 
 
 def _as_expected(tree: Tree, request: Write) -> Node:
-    """The file, if its value and its index are what the request says."""
+    """Return the file if its value and index match the request's preconditions."""
     node = tree.find(request.path)
     if node.dir:
         raise V2Error(Reason.NOT_FILE, request.path)

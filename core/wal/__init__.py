@@ -1,4 +1,4 @@
-"""The write-ahead log's format and recovery decisions: bytes in, values out."""
+"""The write-ahead log's format and recovery logic, without I/O."""
 
 from .format import (
     HEADER_BYTES,

@@ -1,13 +1,12 @@
-"""How a segment of the write-ahead log begins, and what it is called.
+"""WAL segment headers and file names.
 
-A log is a row of segments, ``<sequence>-<first index>.wal`` in hexadecimal. A segment is a file of a fixed
-capacity, zeros when made, so that a sync of a record seldom has to touch the file's metadata. It begins with
-one sector of header: who owns it (cluster and member), the format's version, its place in the row, the
-checksum the last segment ended with (so that no segment can be lost or swapped unseen) and a nonce. The
-header's own checksum covers the nonce and seeds the checksum of every record inside, so nobody who only
-chooses the values stored can make bytes that pass for a record.
+The WAL is a sequence of segments named ``<sequence>-<first index>.wal`` in hexadecimal. A segment is a
+zero-filled file of fixed capacity, so an fsync rarely has to update file metadata. Its first sector is a
+header with the cluster and member ids, the format version, the sequence number, the last checksum of the
+previous segment (to detect a lost or swapped segment) and a nonce. The header's checksum covers the nonce and
+seeds the checksum of every record, so a client that controls stored values cannot forge a record.
 
-A segment is made under a temporary name, synced, then renamed: it exists wholly or not at all.
+A segment is created atomically: written under a temporary name, synced, then renamed.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ __all__ = [
     "segment_name",
 ]
 
-#: What a disk writes wholly or not at all. Larger real sectors only make tears rarer.
+#: The unit of atomic disk writes. Larger physical sectors only make torn writes rarer.
 SECTOR = 512
-#: The header fills the first sector, so records start on a sector of their own.
+#: The header fills the first sector, so records start on a sector boundary.
 HEADER_BYTES = SECTOR
-#: Capacity of a segment unless told otherwise: 64 MiB, as in etcd.
+#: The default segment capacity: 64 MiB, as in etcd.
 SEGMENT_BYTES = 64 << 20
 
 _MAGIC = b"TERCETWL"
@@ -51,7 +50,7 @@ _CRC = struct.Struct("<I")
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Whose log it is: etcd's cluster and member ids."""
+    """The owner of a WAL: etcd's cluster and member ids."""
 
     cluster_id: int
     member_id: int
@@ -61,34 +60,34 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     """The first sector of a segment."""
 
     identity: Identity
-    sequence: int  # 0 for the first segment, then one more each
-    first_index: int  # one more than the last log index when the segment was made; entries may be lower
-    capacity: int  # the file's size in bytes; a shorter file has been cut by somebody
-    previous_crc: int  # of the last record of the segment before; 0 in the first
+    sequence: int  # 0 for the first segment, then consecutive
+    first_index: int  # last log index + 1 when the segment was created; entries may be lower
+    capacity: int  # the file size in bytes; a shorter file has been truncated
+    previous_crc: int  # of the previous segment's last record; 0 in the first segment
     nonce: int  # 64 random bits
 
     @property
     def seed(self) -> int:
-        """The checksum that every record of this segment starts from."""
+        """The initial checksum value for every record in this segment."""
         return checksum(_pack(self))
 
 
 class WrongDirectory(Rejected):
-    """The data directory belongs to another cluster, member or version: nothing in it was touched."""
+    """The data directory belongs to another cluster, member or version. It was not modified."""
 
 
 def corrupt(name: str, offset: int, what: str) -> Corruption:
-    """The error that stops the node: which file, where, what is wrong."""
+    """Build a ``Corruption`` error that names the segment, the offset and the problem."""
     return Corruption(f"WAL segment {name}, offset {offset}: {what}")
 
 
 def checksum(data: bytes, seed: int = 0) -> int:
-    """CRC-32C of ``data``, continued from ``seed``."""
+    """Return the CRC-32C of ``data``, continued from ``seed``."""
     return int(google_crc32c.extend(seed, data))
 
 
 def segment_name(header: SegmentHeader) -> str:
-    """The file name; names sort as their segments follow each other."""
+    """Return the segment's file name. Names sort in sequence order."""
     return f"{header.sequence:016x}-{header.first_index:016x}.wal"
 
 
@@ -108,7 +107,7 @@ def _pack(header: SegmentHeader) -> bytes:
 
 
 def encode_header(header: SegmentHeader) -> bytes:
-    """The first ``HEADER_BYTES`` of a segment."""
+    """Return the first ``HEADER_BYTES`` bytes of a segment."""
     packed = _pack(header)
     return (packed + _CRC.pack(checksum(packed))).ljust(HEADER_BYTES, b"\0")
 
@@ -124,19 +123,19 @@ def check_segment_format(name: str, data: bytes) -> None:
 
 
 def decode_header(name: str, data: bytes) -> SegmentHeader:
-    """Read a segment's first sector.
+    """Decode a segment's first sector.
 
     Args:
-        name: the file's name, for messages.
-        data: the file's content; only the first sector is looked at.
+        name: The file name, for error messages.
+        data: The file's contents. Only the first sector is read.
 
     Raises:
-        Corruption: it is not a header, or its checksum is wrong.
-        UnsupportedFormat: it has another format version.
+        Corruption: The magic bytes or the checksum are wrong.
+        UnsupportedFormat: The segment has another format version.
     """
     check_segment_format(name, data)
     if len(data) < HEADER_BYTES or data[:8] != _MAGIC:
-        raise corrupt(name, 0, "not a segment of Tercet's log (wrong first bytes)")
+        raise corrupt(name, 0, "not a Tercet WAL segment (bad magic bytes)")
     packed = data[: _HEADER.size]
     (stored,) = _CRC.unpack_from(data, _HEADER.size)
     if checksum(packed) != stored or any(data[_HEADER.size + _CRC.size : HEADER_BYTES]):

@@ -1,24 +1,24 @@
-"""Reading the log back: what may be believed, what is cut, and when to stop.
+"""WAL recovery: read the records, discard a torn tail, and detect corruption.
 
-The rule, for the first position in the row of segments where no good record follows:
+At the first position that has no valid record:
 
-* Nothing but zeros up to the end of the file: the log ends here.
-* Anywhere but in the last segment: corruption. Only the last segment is written to.
-* The record's first sector is still zeros although bytes follow: torn, unless a good record stands later:
-  then the missing one had been synced, and it is corruption.
-* The record's header is good: torn if one of its sectors is all zeros (see ``record``: no whole record has
-  such a sector) and nothing follows it; otherwise every sector was written and yet the bytes are wrong, or
-  something was written after it, so it had been synced: corruption.
-* Anything else (a header that does not check): corruption; a tear cannot leave half a header.
+* If only zeros follow until the end of the file, the log ends there.
+* In any segment but the last, it is corruption, because only the last segment is written to.
+* If the record's first sector is all zeros but later bytes are not, the write was torn. If a valid record
+  follows, however, the missing one had been synced, so it is corruption.
+* If the record's header is valid, the write was torn only if one of its sectors is all zeros (a complete
+  record has no such sector; see ``record``) and nothing follows it. Otherwise it was completely written or
+  had been synced, so it is corruption.
+* An invalid header is corruption, because a torn write cannot leave half a header.
 
-A torn record is cut: nobody was told that it is durable, for that happens after the sync. Cutting means to
-write zeros over it, so that the rule holds for the next crash. Corruption means that bytes were lost or
-changed that others may rely on; guessing could undo an acknowledged write, so the node stops.
+A torn record is discarded, which is safe because nothing is acknowledged before the fsync. It is overwritten
+with zeros, so that these rules still hold after the next crash. Corruption means that data on which other
+nodes may rely was lost or changed. Guessing could undo an acknowledged write, so the node stops.
 
-The first segments are removed once their entries are needed no more, so the row may begin with any; whether
-the entries that are left begin early enough is for the state machine's side to say. What another leader has
-replaced may reach back into segments that are gone, so a record may begin before all that is left. One with a
-base makes everything before it void: a snapshot has taken its place.
+Old segments are deleted when their entries are no longer needed, so the WAL may start with any sequence
+number. The caller checks that the remaining entries reach back to the state machine's index. A new leader may
+overwrite entries from deleted segments, so a record may start before all remaining entries. A record with a
+base marks an installed snapshot and invalidates everything before it.
 """
 
 from __future__ import annotations
@@ -45,41 +45,41 @@ _BLANK = bytes(1 << 16)
 
 
 class Torn(msgspec.Struct, frozen=True):
-    """A record that was being written when the machine died. Overwrite ``[offset, end)`` with zeros."""
+    """A record that was partly written at the time of a crash. Overwrite ``[offset, end)`` with zeros."""
 
     offset: int
     end: int
 
 
 class Tail(msgspec.Struct, frozen=True):
-    """Where the log goes on."""
+    """The end of the WAL, where appending resumes."""
 
     name: str  # of the last segment
     header: SegmentHeader
     position: Position
     torn: Torn | None
-    record: bytes  # the last one, as it stands before ``position``; b"": there is none
+    record: bytes  # the last record as stored before ``position``; b"" if there is none
 
 
 class Recovery:
-    """Builds the recovered state from segments fed in order; the log of entries is kept in memory.
+    """Rebuilds the hard state and the in-memory log from segments that are fed in order.
 
-    ``feed`` raises ``Corruption`` or ``WrongDirectory``; after that the value must not be used.
+    ``feed`` may raise ``Corruption`` or ``WrongDirectory``. The object must not be used after that.
     """
 
     def __init__(self, identity: Identity | None) -> None:
-        """Start with nothing; ``identity`` None accepts any owner (tools that only look)."""
+        """Start empty. If ``identity`` is None, accept any owner (for read-only tools)."""
         self.hard_state = HardState()
         self.entries: list[Entry] = []
-        self.base: tuple[int, int] | None = None  # index and term where the log began anew
-        self.next_index = 1  # of the entry that follows; those before it may be gone with their segments
+        self.base: tuple[int, int] | None = None  # index and term of the last installed snapshot
+        self.next_index = 1  # index of the next entry; earlier ones may be in deleted segments
         self.records = 0
-        self.highest: list[int] = []  # by segment: the highest index of an entry in it, 0 when it has none
+        self.highest: list[int] = []  # the highest entry index in each segment; 0 if it has none
         self.tail: Tail | None = None
         self._identity = identity
 
     def feed(self, name: str, data: bytes, *, last: bool) -> None:
-        """Read one segment; ``last`` tells that no other follows."""
+        """Read one segment. ``last`` must be true for the final one."""
         header = decode_header(name, data)
         self._check_header(name, header, len(data))
         if self.tail is None:
@@ -108,14 +108,14 @@ class Recovery:
         if self.tail is not None:
             sequence = self.tail.header.sequence + 1
             if header.sequence != sequence:
-                raise corrupt(name, 0, f"segment number {sequence:x} is missing before it")
+                raise corrupt(name, 0, f"the preceding segment number {sequence:x} is missing")
             if header.previous_crc != self.tail.position.crc:
-                raise corrupt(name, 0, "it does not continue the segment before it: records are missing")
+                raise corrupt(name, 0, "it does not continue the previous segment: records are missing")
         if size < header.capacity:
-            raise corrupt(name, size, f"the file was cut from {header.capacity} to {size} bytes")
+            raise corrupt(name, size, f"the file was truncated from {header.capacity} to {size} bytes")
 
     def _take(self, name: str, offset: int, record: Record) -> None:
-        """Merge one record: later entries replace earlier ones from their index on."""
+        """Merge one record. Its entries replace existing ones from their first index on."""
         self.records += 1
         if record.hard_state is not None:
             self.hard_state = record.hard_state
@@ -135,17 +135,17 @@ class Recovery:
             highest = first if self.base is None else lowest
         if not lowest <= first <= highest:
             raise corrupt(name, offset, f"entry {first} does not follow entry {highest - 1}")
-        if entries:  # those before ``first`` may have been in a segment that is gone
+        if entries:  # entries before ``first`` may have been in a deleted segment
             del entries[max(0, first - entries[0].index) :]
         for expected, entry in enumerate(record.entries, first):
             if entry.index != expected:
-                raise corrupt(name, offset, f"entry {entry.index} where {expected} was due")
+                raise corrupt(name, offset, f"found entry {entry.index}, expected {expected}")
         entries.extend(record.entries)
         self.next_index = entries[-1].index + 1
 
 
 def recover(segments: Iterable[tuple[str, bytes]], identity: Identity | None) -> Recovery:
-    """Recover from whole segments in order: ``Recovery`` fed with each, the last one as last."""
+    """Feed all ``segments``, in order, to a new ``Recovery`` and return it."""
     recovery = Recovery(identity)
     held: tuple[str, bytes] | None = None
     for segment in segments:
@@ -158,7 +158,7 @@ def recover(segments: Iterable[tuple[str, bytes]], identity: Identity | None) ->
 
 
 def read_record(name: str, data: bytes, position: Position) -> tuple[Record, Position] | None:
-    """The record at ``position`` and the position after it; None when there is no good one."""
+    """Return the record at ``position`` and the next position, or None if there is no valid record."""
     offset = position.offset
     frame = frame_at(data, offset)
     if frame is None:
@@ -167,43 +167,43 @@ def read_record(name: str, data: bytes, position: Position) -> tuple[Record, Pos
     if payload is None:
         return None
     if frame.previous_crc != position.crc:
-        raise corrupt(name, offset, "the record before it was replaced or lost")
+        raise corrupt(name, offset, "the previous record was replaced or lost")
     if frame.kind != KIND_STATE:
         raise WrongDirectory(f"WAL segment {name}: a newer version wrote a record of kind {frame.kind}")
     try:
         record = decode_payload(payload)
     except msgspec.DecodeError as problem:
-        raise corrupt(name, offset, f"a whole record cannot be decoded ({problem})") from None
+        raise corrupt(name, offset, f"a record with a valid checksum cannot be decoded ({problem})") from None
     return record, Position(position.seed, offset + record_bytes(frame.length), frame.crc)
 
 
 def _end(name: str, data: bytes, position: Position, *, last: bool) -> Torn | None:
-    """Decide what the lack of a good record at ``position`` means; see the module's rule."""
+    """Classify a position without a valid record: end of log, torn write or corruption (see above)."""
     offset = position.offset
     end = _last_nonzero(data, offset) + 1
     if end <= offset:
         return None
     if not last:
-        raise corrupt(name, offset, "a bad record, and the log goes on in another segment")
+        raise corrupt(name, offset, "invalid record in a segment that is not the last")
     sector_end = offset - offset % SECTOR + SECTOR
     if not any(data[offset:sector_end]):
         later = _good_record_after(data, sector_end, end, position.seed)
         if later is not None:
-            raise corrupt(name, offset, f"a record is missing, yet a good one stands at offset {later}")
+            raise corrupt(name, offset, f"a record is missing, but a valid one follows at offset {later}")
         return Torn(offset, end)
     frame = frame_at(data, offset)
     if frame is None:
         raise corrupt(name, offset, "the header of a record is damaged")
     record_end = offset + record_bytes(frame.length)
     if end > record_end:
-        raise corrupt(name, offset, "a bad record with others after it")
+        raise corrupt(name, offset, "invalid record followed by more data")
     if not _has_blank_sector(data, offset, record_end):
-        raise corrupt(name, offset, "the last record was written wholly, but its checksum is wrong")
+        raise corrupt(name, offset, "the last record was completely written, but its checksum is wrong")
     return Torn(offset, end)
 
 
 def _last_nonzero(data: bytes, start: int) -> int:
-    """Index of the last byte >= start that is not zero; start - 1 when there is none."""
+    """Return the index of the last nonzero byte at or after ``start``, or start - 1 if there is none."""
     end = len(data)
     while end > start:
         begin = max(start, end - len(_BLANK))
@@ -215,7 +215,7 @@ def _last_nonzero(data: bytes, start: int) -> int:
 
 
 def _has_blank_sector(data: bytes, start: int, end: int) -> bool:
-    """Whether some sector's part of ``[start, end)`` is all zeros (bytes beyond the file count as zeros)."""
+    """Return whether any sector's part of ``[start, end)`` is all zeros. Bytes past EOF count as zeros."""
     while start < end:
         stop = min(start - start % SECTOR + SECTOR, end)
         if not any(data[start:stop]):
@@ -225,7 +225,7 @@ def _has_blank_sector(data: bytes, start: int, end: int) -> bool:
 
 
 def _good_record_after(data: bytes, start: int, end: int, seed: int) -> int | None:
-    """The first offset in ``[start, end)`` with a record whose own checksum is right; None: nowhere."""
+    """Return the first offset in ``[start, end)`` of a record with a valid checksum, or None."""
     for offset in range(start, end, 8):
         frame = frame_at(data, offset)
         if frame is not None and payload_of(data, offset, frame, seed) is not None:

@@ -1,19 +1,18 @@
-"""One record of the write-ahead log: all that one sync makes durable, as bytes that can be told apart.
+"""The WAL record format. One record holds everything that one fsync makes durable.
 
-A record holds a hard state, entries, or both. At most one record is ever written but not yet synced, so only
-the last can be torn by a crash. Whether a bad last record is torn (cut it: nobody was promised anything) or
-rotten (stop: it was acknowledged) is decided by sectors. A disk writes a sector wholly or not at all, and
-what was there before is zeros; so a torn record has a sector that is still all zeros. To make that a proof,
-no record ever contains such a sector:
+A record has a hard state, entries, or both. At most one record is written but not yet synced, so a crash can
+tear only the last one. Recovery must distinguish a torn record (never acknowledged: discard it) from a
+corrupted one (acknowledged: stop). A disk writes each sector atomically and segments are zero-filled, so a
+torn record has a sector that is still all zeros. The format guarantees that a complete record has none:
 
-* the first eight bytes (length, kind, mask, and a check over the three) never straddle a sector, since
-  records start at multiples of eight, and are never all zero;
-* a payload with a long run of zeros is stored XORed with a byte that makes it have none (the mask);
-* a record ends with one to eight bytes of non-zero padding.
+* The first 8 bytes (length, kind, mask, and a check over those three) are never all zero. They never straddle
+  a sector boundary, because records are aligned to 8 bytes.
+* A payload with a long run of zeros is XORed with a byte (the mask) that removes such runs.
+* A record ends with 1 to 8 bytes of nonzero padding.
 
-Layout, little-endian: length of the payload u32, kind u8, mask u8, check u16, checksum of the record before
-u32, checksum u32, payload, padding. The checksum is CRC-32C, seeded by the segment's header, over the
-offset in the file, the three first fields, the checksum before, and the payload as stored.
+Layout, little-endian: payload length u32, kind u8, mask u8, check u16, previous record's checksum u32,
+checksum u32, payload, padding. The checksum is CRC-32C, seeded by the segment header, over the file offset,
+the first three fields, the previous checksum and the stored payload.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ __all__ = [
     "record_bytes",
 ]
 
-#: Kinds of records; others are reserved (snapshots).
+#: The only record kind. Other values are reserved (for snapshots).
 KIND_STATE = 1
 
 _FIRST = struct.Struct("<IBB")
@@ -50,23 +49,23 @@ _PADDING = tuple(bytes([size]) * size for size in range(9))
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """What one append made durable. ``entries`` follow each other without a gap."""
+    """The contents of one durable append. ``entries`` are contiguous."""
 
     hard_state: HardState | None
     entries: tuple[Entry, ...] = ()
-    base: tuple[int, int] | None = None  # index and term: the log is void up to here, and goes on after it
+    base: tuple[int, int] | None = None  # snapshot index and term: the log restarts after this entry
 
 
 class Position(msgspec.Struct, frozen=True):
-    """Where the next record of a segment goes, and what its checksum continues from."""
+    """The offset of a segment's next record, and the inputs for its checksum."""
 
     seed: int  # of the segment
     offset: int  # in bytes from the start of the file; a multiple of 8
-    crc: int  # of the record before
+    crc: int  # of the previous record
 
 
 class Frame(msgspec.Struct, frozen=True):
-    """A record's header as found."""
+    """A decoded record header."""
 
     length: int  # of the payload
     kind: int
@@ -80,7 +79,7 @@ _decoder = msgspec.msgpack.Decoder(Record)
 
 
 def record_bytes(length: int) -> int:
-    """The size in the file of a record whose payload has ``length`` bytes."""
+    """Return the on-disk size of a record with a payload of ``length`` bytes."""
     return (RECORD_HEADER + length + 8) & ~7
 
 
@@ -93,10 +92,10 @@ def _crc(seed: int, offset: int, length: int, kind: int, mask: int, previous_crc
 
 
 def _choose_mask(payload: bytes) -> int:
-    """A byte of which the payload has no run of a sector's length; 0 when none qualifies.
+    """Return a byte value that has no sector-long run in the payload, or 0 if there is none.
 
-    The latter takes a payload of 128 KiB made for the purpose, and costs only the proof that a damaged
-    last record is not a torn one.
+    That takes a crafted payload of 128 KiB. The only consequence is that corruption of such a last record
+    cannot be distinguished from a torn write.
     """
     for mask in range(1, 256):
         if bytes([mask]) * SECTOR not in payload:
@@ -114,7 +113,7 @@ def encode_record(
     entries: tuple[Entry, ...],
     base: tuple[int, int] | None = None,
 ) -> tuple[bytes, Position]:
-    """Encode one record for ``position``; returns its bytes and the position after it."""
+    """Encode one record at ``position``. Return its bytes and the next position."""
     payload = _encoder.encode((hard_state, entries) if base is None else (hard_state, entries, base))
     mask = 0
     if _ZEROS in payload:
@@ -129,7 +128,7 @@ def encode_record(
 
 
 def frame_at(data: bytes, offset: int) -> Frame | None:
-    """The record header at ``offset``; None when its first eight bytes do not check."""
+    """Return the record header at ``offset``, or None if its first 8 bytes fail their check."""
     if offset + RECORD_HEADER > len(data):
         return None
     length, kind, mask, check, previous_crc, crc = _HEADER.unpack_from(data, offset)
@@ -139,7 +138,7 @@ def frame_at(data: bytes, offset: int) -> Frame | None:
 
 
 def payload_of(data: bytes, offset: int, frame: Frame, seed: int) -> bytes | None:
-    """The payload of the record at ``offset`` as it was given; None when bytes are missing or wrong."""
+    """Return the unmasked payload of the record at ``offset``, or None if it is incomplete or damaged."""
     start = offset + RECORD_HEADER
     end = start + frame.length
     padding = data[end : offset + record_bytes(frame.length)]
@@ -151,5 +150,5 @@ def payload_of(data: bytes, offset: int, frame: Frame, seed: int) -> bytes | Non
 
 
 def decode_payload(payload: bytes) -> Record:
-    """Decode a payload; ``msgspec.DecodeError`` when it is not a record of this version."""
+    """Decode a payload. Raises ``msgspec.DecodeError`` if it is not a record of this version."""
     return _decoder.decode(payload)

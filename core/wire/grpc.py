@@ -1,8 +1,8 @@
-"""gRPC over HTTP/2, the parts that know no frames: statuses, timeouts, message prefixes, error texts.
+"""The frame-independent parts of gRPC over HTTP/2: statuses, timeouts, message prefixes and error texts.
 
-A message is a flag byte (compressed or not), a length in four bytes, and the bytes. A status travels as the
-trailers ``grpc-status`` and, percent-encoded, ``grpc-message``. Texts follow grpc-go, since etcd's clients
-compare them.
+A message consists of a compression flag byte, a 4-byte length and the payload. A status is sent in the
+trailers ``grpc-status`` and ``grpc-message`` (percent-encoded). Error texts match grpc-go because etcd's
+clients compare them.
 
 Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md
 """
@@ -23,27 +23,27 @@ __all__ = [
     "percent_encode",
 ]
 
-#: What one request message may have, as etcd sets it for gRPC (its own request check is lower: 1.5 MiB).
+#: Maximum size of a request message: etcd's gRPC limit. etcd's own request check is lower, 1.5 MiB.
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
 
 _PREFIX = struct.Struct(">BI")
 
 
 def frame_message(message: bytes) -> bytes:
-    """The message behind its five-byte prefix, uncompressed."""
+    """Return the uncompressed message with its 5-byte prefix."""
     return _PREFIX.pack(0, len(message)) + message
 
 
 def message_prefix(size: int) -> bytes:
-    """What stands before an uncompressed message of so many bytes."""
+    """Return the prefix of an uncompressed message of ``size`` bytes."""
     return _PREFIX.pack(0, size)
 
 
 def check_prefix(flag: int, length: int, limit: int, encoding: str) -> None:
-    """Refuse a message by its prefix.
+    """Validate a message prefix.
 
     Raises:
-        RpcRejected: compressed, of an unknown form, or longer than ``limit`` bytes.
+        RpcRejected: the message is compressed, has an unknown format, or exceeds ``limit`` bytes.
     """
     if flag == 1:
         if encoding in ("", "identity"):
@@ -59,7 +59,7 @@ def check_prefix(flag: int, length: int, limit: int, encoding: str) -> None:
 
 
 class MessageReader:
-    """Cuts one stream's DATA into messages; keeps at most one unfinished message (limit + 5 bytes)."""
+    """Splits one stream's DATA into messages. Buffers at most one incomplete message (limit + 5 bytes)."""
 
     __slots__ = ("_buffer", "_checked", "_encoding", "_limit")
 
@@ -67,22 +67,22 @@ class MessageReader:
         self._buffer = bytearray()
         self._limit = limit
         self._encoding = encoding
-        self._checked = 0  # bytes that the unfinished message needs in all; 0: prefix not seen
+        self._checked = 0  # total size of the incomplete message; 0: prefix not yet received
 
     @property
     def pending(self) -> int:
-        """Bytes held of an unfinished message."""
+        """The number of buffered bytes of an incomplete message."""
         return len(self._buffer)
 
     def clear(self) -> None:
-        """Forget the unfinished message."""
+        """Discard the incomplete message."""
         self._buffer.clear()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take some bytes of the stream, give the messages they complete.
+        """Consume bytes of the stream and return the messages that they complete.
 
         Raises:
-            RpcRejected: a message is refused; the stream cannot be read any further.
+            RpcRejected: a message is invalid; the stream cannot be read any further.
         """
         buffer = self._buffer
         buffer += data
@@ -109,10 +109,10 @@ _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
 def parse_timeout(text: str) -> float:
-    """A ``grpc-timeout`` value (one to eight digits and a unit out of ``HMSmun``) in seconds.
+    """Convert a ``grpc-timeout`` value (1 to 8 digits and a unit from ``HMSmun``) to seconds.
 
     Raises:
-        ValueError: malformed.
+        ValueError: the value is malformed.
     """
     digits = text[:-1]
     unit = _UNITS.get(text[-1:])
@@ -122,7 +122,9 @@ def parse_timeout(text: str) -> float:
 
 
 def percent_encode(text: str) -> bytes:
-    """A status text as ``grpc-message`` carries it: printable ASCII but ``%``, the rest as %XX of UTF-8."""
+    """Encode a text for ``grpc-message``: keep printable ASCII except ``%``, write other UTF-8 bytes as
+    %XX.
+    """
     raw = text.encode("utf-8", "replace")
     return b"".join(
         bytes((byte,)) if 0x20 <= byte <= 0x7E and byte != 0x25 else b"%%%02X" % byte for byte in raw

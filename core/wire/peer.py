@@ -1,15 +1,14 @@
-"""The frames that members exchange on the peer port: bytes in, values out, no I/O.
+"""Sans-IO codec for the frames that members exchange on the peer port.
 
-A connection begins with eight magic bytes from the dialling side, which also tell it apart from an
-HTTP request on the same port. After them both directions are frames: length and CRC-32C of the payload,
-four bytes each, big-endian, then the payload in msgspec's msgpack. The first frame of the dialler is
-``Hello``; the other end answers ``HelloAck`` or ``HelloReject`` and only then accepts more. Everything that
-is too long, damaged or of another shape is a ``PeerProtocolError``: the connection is closed, and Raft
-repeats what was lost.
+The dialer first sends 8 magic bytes, which distinguish the connection from an HTTP request on the same port.
+After that, both directions carry frames: the length and CRC-32C of the payload (4 bytes each, big-endian),
+then the payload in msgpack. The dialer's first frame is ``Hello``; the acceptor responds with ``HelloAck`` or
+``HelloReject`` before it accepts anything else. An oversized, corrupt or malformed frame raises
+``PeerProtocolError``: the connection is closed, and Raft retransmits what was lost.
 
-One connection carries the dialler's Raft messages and calls; the answers to calls come back on it. A
-lost batch is never repeated by this layer. A snapshot travels on a connection of its own
-(``Hello.snapshot``): offer, how much is held already, chunks and their acknowledgements, end, verdict.
+One connection carries the dialer's Raft messages and calls, and the responses to those calls. This layer
+never retransmits a lost batch. A snapshot uses a dedicated connection (``Hello.snapshot``): offer, resume
+position, chunks and their acknowledgments, end, result.
 """
 
 from __future__ import annotations
@@ -53,18 +52,18 @@ __all__ = [
 MAGIC: Final = b"TERCET\r\n"
 #: Members of different versions do not connect. Builds of version 1 have no apply version.
 FORMAT_VERSION: Final = 2
-#: Longest payload once the hello is done: an append of 1 MiB, one entry of 1.5 MiB and some room.
+#: Maximum payload after the handshake: a 1 MiB append, one 1.5 MiB entry, and headroom.
 FRAME_BYTES_MAX: Final = 16 << 20
-#: Longest payload before a stranger has introduced itself.
+#: Maximum payload from a peer that has not identified itself yet.
 HELLO_BYTES_MAX: Final = 1024
-#: A batch is cut into several frames beyond about this many bytes of entries.
+#: A batch is split into several frames above approximately this many bytes of entries.
 BATCH_BYTES: Final = 4 << 20
 
 _PREFIX: Final = struct.Struct(">II")
 
 
 class PeerProtocolError(Rejected):
-    """The bytes received are not a frame of this protocol; the connection must be closed."""
+    """The received bytes are not a valid frame; the connection must be closed."""
 
 
 class _Frame(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -72,37 +71,37 @@ class _Frame(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Hello(_Frame, frozen=True, array_like=True, tag="Hello"):
-    """Who dials, and whom it believes to have reached."""
+    """Opens the handshake: identifies the dialer and the member that it expects to reach."""
 
     format_version: int
     cluster_id: int
     sender: int
     to: int
-    peer_urls: tuple[str, ...] = ()  # where the sender can be dialled: one that is new may not be known yet
-    snapshot: bool = False  # the connection carries one snapshot, and nothing else
+    peer_urls: tuple[str, ...] = ()  # the sender's URLs; the receiver may not know a new member yet
+    snapshot: bool = False  # the connection carries only one snapshot
 
 
 class HelloAck(_Frame, frozen=True, array_like=True, tag="Welcome"):
-    """The hello was accepted by member ``sender``."""
+    """Member ``sender`` accepted the handshake."""
 
     sender: int
 
 
 class HelloReject(_Frame, frozen=True, array_like=True, tag="Refusal"):
-    """The hello was refused; ``reason`` is for a person. The connection is closed after it."""
+    """Rejects the handshake with a human-readable ``reason``. The connection is then closed."""
 
     reason: str
-    removed: bool = False  # the sender is no member any more and never will be again: it must stop
+    removed: bool = False  # the dialer was permanently removed from the cluster and must stop
 
 
 class Batch(_Frame, frozen=True, array_like=True, tag="Batch"):
-    """Raft messages, in the order they were sent."""
+    """Raft messages in send order."""
 
     messages: tuple[Message, ...]
 
 
 class Call(_Frame, frozen=True, array_like=True, tag="Call"):
-    """A request to the other member's services; ``number`` is unique on its connection."""
+    """A request to the peer's services; ``number`` is unique per connection."""
 
     number: int
     method: str
@@ -110,33 +109,37 @@ class Call(_Frame, frozen=True, array_like=True, tag="Call"):
 
 
 class CallResponse(_Frame, frozen=True, array_like=True, tag="Answer"):
-    """The answer to call ``number``: ``code`` is a gRPC status, 0 with ``payload``, else with ``text``."""
+    """The response to call ``number``. ``code`` is a gRPC status: 0 with ``payload``, others with
+    ``text``.
+    """
 
     number: int
     code: int
     text: str
     payload: bytes
-    definite: bool = True  # of an error: the call certainly had no effect
+    definite: bool = True  # for errors: the call definitely had no effect
 
 
 class Ping(_Frame, frozen=True, array_like=True, tag="Ping"):
-    """Is anybody there? Sent by the dialler; a half-open connection stays silent."""
+    """The dialer's keepalive probe, which detects half-open connections."""
 
 
 class Pong(_Frame, frozen=True, array_like=True, tag="Pong"):
-    """The answer to ``Ping``; or said unasked, while a ping is late and much else comes."""
+    """The response to ``Ping``. Also sent unsolicited while a ping is overdue but other data keeps
+    arriving.
+    """
 
-    read_bytes: Natural = 0  # unasked: how many have come since the hello; 0 in an answer
+    read_bytes: Natural = 0  # if unsolicited, bytes received since the handshake; otherwise 0
 
 
-#: What a backend holds: bucket, key, value.
+#: A backend row: bucket, key, value.
 Row: TypeAlias = tuple[str, bytes, bytes]
 
 
 class SnapshotOffer(_Frame, frozen=True, array_like=True, tag="SnapshotOffer"):
-    """A snapshot is to be sent on this connection, and this is what Raft is to be told when all is there.
+    """Announces a snapshot. The receiver passes ``request`` to Raft once the transfer is complete.
 
-    ``snapshot_id`` is drawn for it, and kept when the connection is cut and another one goes on with it.
+    ``snapshot_id`` is random, and stays the same when a new connection resumes an interrupted transfer.
     """
 
     snapshot_id: Natural
@@ -144,28 +147,28 @@ class SnapshotOffer(_Frame, frozen=True, array_like=True, tag="SnapshotOffer"):
 
 
 class SnapshotAck(_Frame, frozen=True, array_like=True, tag="SnapshotHeld"):
-    """The receiver holds the first ``chunks`` chunks of it: the answer to an offer, and to chunks."""
+    """Acknowledges the first ``chunks`` chunks, in response to an offer or to chunks."""
 
     snapshot_id: Natural
     chunks: Natural
 
 
 class SnapshotChunk(_Frame, frozen=True, array_like=True, tag="SnapshotChunk"):
-    """Rows of the snapshot, in order; ``number`` counts from 0."""
+    """Snapshot rows in order; ``number`` starts at 0."""
 
     number: Natural
     rows: tuple[Row, ...]
 
 
 class SnapshotEnd(_Frame, frozen=True, array_like=True, tag="SnapshotEnd"):
-    """That was all: how many chunks, and the CRC-32C over every key and value in order."""
+    """Ends the transfer with the chunk count and the CRC-32C over all keys and values in order."""
 
     chunks: Natural
     checksum: Natural
 
 
 class SnapshotResult(_Frame, frozen=True, array_like=True, tag="SnapshotTaken"):
-    """The receiver has all of it; ``reason`` "" or why it cannot use it."""
+    """The receiver has the whole snapshot. ``reason`` is "" on success, or says why it is unusable."""
 
     reason: str
 
@@ -188,7 +191,7 @@ Frame: TypeAlias = (
 
 
 def rows_checksum(rows: tuple[Row, ...], checksum: int) -> int:
-    """The running CRC-32C of a snapshot, continued over these rows."""
+    """Extend the running CRC-32C of a snapshot over ``rows``."""
     for _, key, value in rows:
         checksum = google_crc32c.extend(google_crc32c.extend(checksum, key), value)
     return checksum
@@ -199,13 +202,13 @@ _decoder: Final[msgspec.msgpack.Decoder[Frame]] = msgspec.msgpack.Decoder(Frame)
 
 
 def encode(frame: Frame) -> bytes:
-    """Serialise one frame with its prefix."""
+    """Serialize one frame with its prefix."""
     payload = _encoder.encode(frame)
     return _PREFIX.pack(len(payload), google_crc32c.value(payload)) + payload
 
 
 def _weight(message: Message) -> int:
-    """About how many bytes a message takes, by its entries."""
+    """Estimate the size of a message in bytes from its entries."""
     entries = getattr(message, "entries", None)
     if not entries:
         return 64
@@ -216,7 +219,7 @@ def _weight(message: Message) -> int:
 
 
 def encode_batches(messages: list[Message]) -> bytes:
-    """Serialise messages for one peer as one frame, or as several when they are large."""
+    """Serialize messages for one peer into one frame, or into several if they are large."""
     if len(messages) == 1:
         return encode(Batch((messages[0],)))
     frames: list[bytes] = []
@@ -235,26 +238,26 @@ def encode_batches(messages: list[Message]) -> bytes:
 
 
 class FrameDecoder:
-    """Cuts a stream of bytes into frames. ``bytes_max`` bounds a payload and so the memory held.
+    """Splits a byte stream into frames. ``bytes_max`` limits the payload size, and thus the memory use.
 
-    Invariant: never holds more than one incomplete frame and the bytes of the last ``feed``.
+    Invariant: the buffer holds at most one incomplete frame plus the bytes of the last ``feed``.
     """
 
     def __init__(self, bytes_max: int = HELLO_BYTES_MAX) -> None:
         self.bytes_max = bytes_max
-        self.fed_bytes = 0  # so far
+        self.fed_bytes = 0  # cumulative
         self._buffer = bytearray()
-        self._need = _PREFIX.size  # bytes of the buffer before trying again
+        self._need = _PREFIX.size  # buffer size required for the next decode attempt
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Take received bytes; return the frames that are now complete.
+        """Consume received bytes and return the frames that they complete.
 
         Raises:
-            PeerProtocolError: too long, damaged, or not a frame; the decoder must not be used again.
+            PeerProtocolError: a frame is oversized, corrupt or malformed; the decoder must not be used again.
         """
         buffer = self._buffer
         self.fed_bytes += len(data)
-        if not buffer and len(data) >= _PREFIX.size:  # most often it is one whole frame
+        if not buffer and len(data) >= _PREFIX.size:  # fast path: exactly one frame
             length, checksum = _PREFIX.unpack_from(data)
             if len(data) == _PREFIX.size + length and length <= self.bytes_max:
                 return [_decode(data[_PREFIX.size :], checksum)]
@@ -271,7 +274,7 @@ class FrameDecoder:
                     break
                 length, checksum = _PREFIX.unpack_from(view, start)
                 if length > self.bytes_max:
-                    raise PeerProtocolError(f"frame of {length} bytes, at most {self.bytes_max} are allowed")
+                    raise PeerProtocolError(f"frame of {length} bytes exceeds the limit of {self.bytes_max}")
                 end = start + _PREFIX.size + length
                 if end > total:
                     self._need = _PREFIX.size + length
@@ -285,8 +288,8 @@ class FrameDecoder:
 
 def _decode(payload: bytes, checksum: int) -> Frame:
     if google_crc32c.value(payload) != checksum:
-        raise PeerProtocolError("checksum of a frame does not match")
+        raise PeerProtocolError("frame checksum mismatch")
     try:
         return _decoder.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise PeerProtocolError(f"not a frame: {error}") from error
+        raise PeerProtocolError(f"malformed frame: {error}") from error

@@ -1,8 +1,8 @@
-"""The header that stands in front of every etcd response, spliced in without decoding the rest.
+"""Prepend etcd's response header to a serialized response without decoding it.
 
-Every response message carries ``ResponseHeader header = 1``. A protobuf message is a sequence of fields, so
-the state machine serialises its answer without the header, and the member that serves it puts the header's
-bytes in front: two byte strings joined, nothing decoded. Only revision and term ever change.
+Every response message has ``ResponseHeader header = 1``. A protobuf message is a concatenation of fields, so
+the state machine serializes its response without the header and the serving member prepends the header's
+bytes. Only the revision and the term ever change.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ def response_header(cluster_id: int, member_id: int, revision: int, raft_term: i
     """Encode field 1 of a response: tag, length and the ``ResponseHeader`` message.
 
     Args:
-        cluster_id: unsigned 64-bit; 0 is left out, as proto3 does with every zero.
+        cluster_id: unsigned 64-bit; 0 is omitted, like every zero in proto3.
         member_id: unsigned 64-bit.
-        revision: signed 64-bit (0 and -1 occur: no revision, the compacted answer).
+        revision: signed 64-bit; 0 means no revision, and -1 occurs in the response for a compacted one.
         raft_term: unsigned 64-bit.
     """
     return _header(_ids(cluster_id, member_id), revision, raft_term)
 
 
 class HeaderPrefix:
-    """Headers of one member: the ids are encoded once, and the last header is kept.
+    """Header encoder for one member. Encodes the IDs once and caches the last header.
 
-    A burst of reads, or all answers of one revision, cost two comparisons each.
+    Consecutive responses at the same revision cost two comparisons each.
     """
 
     __slots__ = ("_ids", "_last", "_revision", "_tail", "_term")
@@ -52,11 +52,11 @@ class HeaderPrefix:
     def __init__(self, cluster_id: int, member_id: int) -> None:
         self._ids = _ids(cluster_id, member_id)
         self._revision = self._term = 0
-        self._tail = b""  # the term's field
+        self._tail = b""  # the encoded term field
         self._last = _header(self._ids, 0, 0)
 
     def encode(self, revision: int, raft_term: int) -> bytes:
-        """The same bytes as ``response_header`` with this member's ids."""
+        """Return the same bytes as ``response_header`` with this member's IDs."""
         if revision != self._revision or raft_term != self._term:
             if raft_term != self._term:
                 self._tail = _TERM + encode_varint(raft_term) if raft_term else b""

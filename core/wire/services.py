@@ -1,8 +1,7 @@
 """The methods of etcd's gRPC services by path, read from the protobuf descriptors.
 
-A path is ``/package.Service/Method``, as in HTTP/2's ``:path``. Whoever needs to know what a method takes
-and gives (the front door, the JSON gateway, the client library) looks here, so that the ``.proto`` files
-are the only place that says so.
+A path has the form ``/package.Service/Method``, as in HTTP/2's ``:path``. The server, the JSON gateway and
+the client library look up request and response types here, so the ``.proto`` files are the only definition.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ __all__ = ["METHODS", "Method"]
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One RPC: its message classes, and on which sides more than one message may come."""
+    """One RPC: its message classes and which sides stream."""
 
     path: str
     request: type[Message]
@@ -34,7 +33,7 @@ _FILES = (
     rpc_pb2.DESCRIPTOR, lock_pb2.DESCRIPTOR, election_pb2.DESCRIPTOR, health_pb2.DESCRIPTOR,
     reflection_pb2.DESCRIPTOR, machines_pb2.DESCRIPTOR,
 )  # fmt: skip
-#: Services whose paths are not those of their own file's package (``health.proto`` says why).
+#: Services whose paths differ from their file's package (see ``health.proto``).
 _KNOWN_AS = {
     "tercetpb.health.Health": ("grpc.health.v1.Health",),
     "tercetpb.reflection.ServerReflection": (

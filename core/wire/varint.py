@@ -1,26 +1,26 @@
-"""Base-128 varints, the integers of protobuf's wire format: seven bits a byte, lowest first."""
+"""Base-128 varints of protobuf's wire format: 7 bits per byte, least significant group first."""
 
 from __future__ import annotations
 
 __all__ = ["decode_varint", "encode_varint", "varint_size"]
 
-_LAST = [bytes((n,)) for n in range(128)]  # a byte that ends a number
-_MORE = [bytes((n | 128,)) for n in range(128)]  # a byte after which it goes on
-# Numbers below 2**14, and the lowest fourteen bits of a larger one: most that occur, revisions among them,
-# are one or two look-ups.
+_LAST = [bytes((n,)) for n in range(128)]  # final bytes
+_MORE = [bytes((n | 128,)) for n in range(128)]  # bytes with the continuation bit
+# Lookup tables for numbers below 2**14 and for the low 14 bits of larger ones. Most values, including
+# revisions, need one or two lookups.
 _SHORT = (*_LAST, *[low + high for high in _LAST[1:] for low in _MORE])
 _LOW = tuple([low + high for high in _MORE for low in _MORE])
 _U64 = (1 << 64) - 1
 
 
 def encode_varint(number: int) -> bytes:
-    """Encode an integer; a negative one as its 64-bit two's complement, ten bytes, as protobuf's int64 does.
+    """Encode an integer. Negative numbers use 64-bit two's complement (10 bytes), like protobuf's int64.
 
     Args:
         number: -2**63 .. 2**64 - 1.
 
     Raises:
-        ValueError: the number does not fit 64 bits.
+        ValueError: the number does not fit in 64 bits.
     """
     if 0 <= number < 16384:
         return _SHORT[number]
@@ -36,15 +36,15 @@ def decode_varint(data: bytes, position: int = 0) -> tuple[int, int]:
     """Decode one unsigned varint.
 
     Returns:
-        The number (0 .. 2**64 - 1; higher bits are cut, as protobuf does) and the position after it.
+        The number (0 .. 2**64 - 1; higher bits are discarded, as in protobuf) and the position after it.
 
     Raises:
-        ValueError: the data ends within the number, or it has more than ten bytes.
+        ValueError: the varint is truncated or longer than 10 bytes.
     """
     number = shift = 0
     while True:
         if position >= len(data):
-            raise ValueError("data ends within a varint")
+            raise ValueError("truncated varint")
         byte = data[position]
         position += 1
         number |= (byte & 127) << shift
@@ -52,9 +52,9 @@ def decode_varint(data: bytes, position: int = 0) -> tuple[int, int]:
             return number & _U64, position
         shift += 7
         if shift >= 70:
-            raise ValueError("a varint has at most ten bytes")
+            raise ValueError("varint is longer than 10 bytes")
 
 
 def varint_size(number: int) -> int:
-    """The number of bytes that ``encode_varint(number)`` has, for 0 <= number < 2**64."""
+    """Return the length of ``encode_varint(number)`` for 0 <= number < 2**64."""
     return (number.bit_length() + 6) // 7 or 1

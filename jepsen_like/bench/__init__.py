@@ -1,1 +1,1 @@
-"""Side-by-side measurements against etcd: same machine, same disk, same load generator, one run."""
+"""Side-by-side benchmarks against etcd, with the same host, disk and load generator in one run."""

@@ -1,4 +1,4 @@
-"""``tercet bench``: Tercet and etcd side by side, in one run."""
+"""``tercet bench``: benchmark Tercet and etcd side by side."""
 
 from __future__ import annotations
 
@@ -34,45 +34,45 @@ def _members(_: click.Context, __: click.Parameter, value: str) -> list[int]:
     try:
         counts = [int(part) for part in value.split(",")]
     except ValueError:
-        raise click.BadParameter(f"numbers separated by commas, such as 1,3; got {value!r}") from None
+        raise click.BadParameter(f"expected comma-separated numbers such as 1,3; got {value!r}") from None
     if not all(1 <= count <= 7 for count in counts):
-        raise click.BadParameter(f"1 to 7 members, got {value!r}")
+        raise click.BadParameter(f"expected 1 to 7 members, got {value!r}")
     return counts
 
 
 @click.command()
 @click.option("--members", default="1,3", callback=_members, show_default=True, help="Cluster sizes.")
 @click.option("--load", "loads", default="1x1,16x16,100x10", callback=_loads, show_default=True,
-              help="CONNECTIONSxSTREAMS, several with commas.")  # fmt: skip
+              help="Comma-separated loads, each CONNECTIONSxSTREAMS.")  # fmt: skip
 @click.option("--against", default="etcd", show_default=True,
-              help="The reference: etcd, or a command line that takes etcd's flags.")  # fmt: skip
+              help="The reference: etcd, or a command that accepts etcd's flags.")  # fmt: skip
 @click.option("--seconds", default=3.0, show_default=True, type=click.FloatRange(0.1, 60),
-              help="Rough length of one measurement.")  # fmt: skip
+              help="Approximate duration of one measurement.")  # fmt: skip
 @click.option("--rounds", default=3, show_default=True, type=click.IntRange(1, 20),
-              help="Interleaved rounds; the median counts.")  # fmt: skip
-@click.option("--v2", is_flag=True, help="Measure API 2 instead; both get --enable-v2.")
+              help="Number of interleaved rounds; the median is reported.")  # fmt: skip
+@click.option("--v2", is_flag=True, help="Measure the v2 API instead; both servers get --enable-v2.")
 @click.option("--self", "own", is_flag=True,
               help="Measure the simulator, the explorer and the checkers instead.")  # fmt: skip
-@click.option("--scale", is_flag=True, help="Measure many keys, revisions, watchers and leases instead.")
+@click.option("--scale", is_flag=True, help="Measure large numbers of keys, watchers and leases instead.")
 @click.option("--keys", default=1_000_000, show_default=True, type=click.IntRange(0, 10_000_000),
-              help="How many, for --scale; as many revisions are compacted.")  # fmt: skip
+              help="With --scale: number of keys, and of revisions to compact.")  # fmt: skip
 @click.option("--watchers", default=10_000, show_default=True, type=click.IntRange(0, 1_000_000),
-              help="Of one prefix, for --scale; 0: leave them out.")  # fmt: skip
+              help="With --scale: watchers on one prefix; 0 skips them.")  # fmt: skip
 @click.option("--leases", default=100_000, show_default=True, type=click.IntRange(0, 10_000_000),
-              help="How many, for --scale; 0: leave them out.")  # fmt: skip
+              help="With --scale: number of leases; 0 skips them.")  # fmt: skip
 @click.option("--connections", default=5_000, show_default=True, type=click.IntRange(0, 100_000),
-              help="That come at once, for --scale; 0: leave them out.")  # fmt: skip
+              help="With --scale: simultaneous new connections; 0 skips them.")  # fmt: skip
 @click.option("--large-values", default=800, show_default=True, type=click.IntRange(0, 10_000),
-              help="Of 500 kB, for --scale; 0: leave them out.")  # fmt: skip
+              help="With --scale: number of 500 kB values; 0 skips them.")  # fmt: skip
 @click.option("--v2-watchers", default=1_000, show_default=True, type=click.IntRange(0, 10_000),
-              help="That wait for one key of API 2, for --scale; 0: leave them out.")  # fmt: skip
+              help="With --scale: v2 API watchers on one key; 0 skips them.")  # fmt: skip
 @click.option("--machines", is_flag=True,
-              help="Measure a state machine of one's own instead, beside Put and PySyncObj.")  # fmt: skip
+              help="Measure a user-defined state machine instead, against Put and PySyncObj.")  # fmt: skip
 @click.option("--histories", type=click.Path(path_type=Path, file_okay=False), default=_HISTORIES,
-              show_default=True, help="Recorded histories for --self.")  # fmt: skip
+              show_default=True, help="Directory of recorded histories for --self.")  # fmt: skip
 @click.option("--latencies", type=click.Path(path_type=Path, file_okay=False), metavar="FOLDER",
-              help="Leave them there as .hgrm, .hlog (for the usual plotters) and .svg.")  # fmt: skip
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+              help="Write latency histograms here as .hgrm, .hlog (HdrHistogram) and .svg.")  # fmt: skip
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def bench(
     members: list[int],
     loads: list[Load],
@@ -88,10 +88,10 @@ def bench(
     as_json: bool,
     **counts: int,
 ) -> None:
-    """Measure Put and Range, linearizable and serializable, with real protobuf payloads from h2load.
+    """Benchmark Put and linearizable and serializable Range with h2load and real protobuf payloads.
 
-    Both targets sync every write to the same disk (the present folder's). Requests go to the leader. The
-    exit status is 2 when something needed is missing or a server failed.
+    Both targets fsync every write to the disk of the current directory. Requests go to the leader. The exit
+    status is 2 if a required program is missing or a server fails.
     """
     if own:
         _measure_ourselves(histories if histories.is_dir() else None, as_json)
@@ -124,9 +124,9 @@ def bench(
 
 
 def _measure_ourselves(histories: Path | None, as_json: bool) -> None:
-    from .harness_speed import own_speeds  # loads the simulator, which the comparison does not need
+    from .harness_speed import own_speeds  # imports the simulator, so it is loaded lazily
 
-    table = Table(title="our own instruments, CPU time of one process")
+    table = Table(title="speed of the test harness, in CPU time of one process")
     for name in ("what", "measured", "unit", "budget", ""):
         table.add_column(name, justify="right" if name == "measured" else "left")
     with Console(stderr=True).status("measuring"):
@@ -143,7 +143,7 @@ def _measure_ourselves(histories: Path | None, as_json: bool) -> None:
 def _measure_machines(loads: list[Load], seconds: float, rounds: int, as_json: bool) -> None:
     from .state_machines import measure_machines
 
-    table = Table(title="three members, calls a second; ratio to our Put in the same rounds")
+    table = Table(title="3 members, calls per second; ratio = relative to tercet's Put in the same rounds")
     for name in ("load", "call", "calls/s", "ratio", "CPU µs/call"):
         table.add_column(name, justify="left" if name in ("load", "call") else "right")
     try:
@@ -164,7 +164,7 @@ def _measure_machines(loads: list[Load], seconds: float, rounds: int, as_json: b
 def _measure_scale(against: str, counts: dict[str, int], as_json: bool) -> None:
     from .scale import measure_scale
 
-    table = Table(title="one member, many of everything; ratio = reference / tercet")
+    table = Table(title="1 member at scale; ratio = reference / tercet")
     for name in ("what", "unit", "tercet", against, "ratio"):
         table.add_column(name, justify="left" if name in ("what", "unit") else "right")
     try:
@@ -182,7 +182,7 @@ def _measure_scale(against: str, counts: dict[str, int], as_json: bool) -> None:
 
 
 def _show(table: Table) -> None:
-    """Print a table, as wide as it needs when nobody's terminal limits it."""
+    """Print a table. If the output is not a terminal, use a width of 160."""
     console = Console()
     if not console.is_terminal:
         console.width = 160
@@ -194,7 +194,7 @@ class _NotRun(click.ClickException):
 
 
 def _table(rows: list[Row]) -> Table:
-    table = Table(title="requests a second, side by side; ratio = tercet / reference in the same round")
+    table = Table(title="requests per second; ratio = tercet / reference in the same round")
     for name in ("members", "load", "operation", "target"):
         table.add_column(name)
     for name in ("req/s", "p50 ms", "p99 ms", "p99.9 ms", "CPU µs/req", "ratio"):

@@ -1,9 +1,9 @@
-"""The interleaved comparison: every load on one target, then at once on the other, several rounds.
+"""An interleaved benchmark: each load runs on one target and immediately on the other, for several rounds.
 
-Every other round runs the targets in the opposite order, since the second one finds a warmer machine.
+The order of the targets alternates between rounds, because the second one runs on a warmer host.
 
-This machine is shared and noisy, so only ratios taken in the same minute are worth keeping: a row's ratio is
-the median over the rounds of (this target's throughput / the reference's throughput).
+On a shared, noisy host only measurements from the same minute are comparable. A row's ratio is therefore the
+median, over the rounds, of this target's throughput divided by the reference's.
 """
 
 from __future__ import annotations
@@ -28,25 +28,28 @@ __all__ = ["Row", "compare"]
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the result. ``ratio``: throughput over the reference's; None for the reference itself.
-    ``cpu_us`` counts all members."""
+    """One result row.
+
+    ``ratio`` is the throughput relative to the reference, or None for the reference itself. ``cpu_us`` is the
+    CPU time per request, summed over all members.
+    """
 
     target: str
     members: int
     load: str
     operation: str
     throughput: float
-    latencies: Latencies  # of all rounds
+    latencies: Latencies  # merged over all rounds
     cpu_us: float
     ratio: float | None
 
     @property
     def name(self) -> str:
-        """Which measurement this is, without spaces."""
+        """An identifier for this measurement, without spaces."""
         return f"{self.members}-{self.load}-{self.operation}-{Path(self.target.split()[0]).name}"
 
     def as_json(self) -> dict[str, object]:
-        """As one object; latencies as percentiles in milliseconds."""
+        """Return the row as a JSON object, with latency percentiles in milliseconds."""
         fields = {name: getattr(self, name) for name in self.__slots__ if name != "latencies"}
         return fields | {
             f"p{percent:g}_ms".replace(".", ""): round(self.latencies.at(percent) * 1000, 3)
@@ -60,12 +63,12 @@ class _Sample:
     cpu_us: float
 
 
-#: By target, load and operation: one sample a round.
+#: One sample per round, by target, load and operation.
 _Samples: TypeAlias = dict[tuple[str, Load, str], list[_Sample]]
 
 
 def _requests(seconds: float, load: Load, operation: Operation, speed: float) -> int:
-    """How many requests take about ``seconds`` at ``speed`` a second, within bounds."""
+    """Return how many requests take about ``seconds`` at ``speed`` requests per second, within limits."""
     parallel = load.connections * load.streams
     return max(parallel * 4, min(int(seconds * speed * operation.weight), 2_000_000))
 
@@ -77,7 +80,9 @@ def _measure(target: Target, operation: Operation, load: Load, requests: int) ->
     cpu = target.cpu_seconds() - cpu
     written = version() - before
     if operation.writes and written != requests:
-        raise LoadFailed(f"{target.name}: {requests} puts were answered but the store moved by {written}")
+        raise LoadFailed(
+            f"{target.name}: {requests} puts were acknowledged but the revision advanced by {written}"
+        )
     return _Sample(measured, cpu / requests * 1e6)
 
 
@@ -87,11 +92,11 @@ def _run(target: Target, operation: Operation, load: Load, requests: int) -> Mea
 
 
 def _seed(target: Target, operations: Sequence[Operation]) -> None:
-    """Give the reads something to read."""
+    """Write the key that the read operations use."""
     _run(target, next(operation for operation in operations if operation.writes), Load(1, 1), 1)
 
 
-#: Requests a second to size the runs with; only the length of a run depends on it.
+#: Estimated requests per second. It affects only the duration of a run.
 _GUESS = {Load(1, 1): 2_500.0}
 
 
@@ -105,13 +110,13 @@ def compare(
     progress: Callable[[str], None],
     v2: bool = False,
 ) -> Iterator[Row]:
-    """Measure every target, the last of ``names`` being the reference; yields rows by members and load.
+    """Benchmark every target and yield rows by cluster size and load. The last of ``names`` is the reference.
 
     Args:
-        v2: API 2 instead of API 3.
+        v2: Use the v2 API instead of v3.
 
     Raises:
-        LoadFailed, TargetFailed: a server or the generator failed; everything started is stopped.
+        LoadFailed, TargetFailed: A server or the load generator failed. All processes were stopped.
     """
     operations = V2_OPERATIONS if v2 else OPERATIONS
     for count in members:
@@ -136,7 +141,7 @@ def _round(
     samples: _Samples,
     progress: Callable[[str], None],
 ) -> None:
-    """Start fresh clusters of every target and run every operation on each in turn."""
+    """Start a fresh cluster for every target, and run every operation on each of them."""
     with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as folder, ExitStack() as stack:
         flags = ("--enable-v2",) if operations is V2_OPERATIONS else ()
         targets = [stack.enter_context(Target(name, count, Path(folder).resolve(), flags)) for name in names]

@@ -1,4 +1,4 @@
-"""A crowd that comes at once: how long until every client has been greeted, and what each costs."""
+"""Connection storm benchmark: the time and CPU cost of accepting many simultaneous connections."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ _ROUNDS = 5
 def connection_figures(
     name: str, connections: int, folder: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
-    """So many HTTP/2 connections to one member at once, a few times over.
+    """Open ``connections`` HTTP/2 connections to one member concurrently, in several rounds.
 
     Raises:
-        TargetFailed: it died, or turned somebody away.
+        TargetFailed: The server died or closed a connection.
     """
     raise_open_files_limit()
     with Target(name, 1, folder) as target:
         progress(f"{name}: {connections:,} connections")
         cpu = target.cpu_seconds()
         seconds = sorted(trio.run(_come, target, connections) for _ in range(_ROUNDS))
-        what = f"{connections:,} connections at once"
-        yield f"{what}: until all are greeted, median", "ms", seconds[_ROUNDS // 2] * 1e3
-        yield f"{what}: CPU of one", "µs", (target.cpu_seconds() - cpu) / _ROUNDS / connections * 1e6
+        what = f"{connections:,} simultaneous connections"
+        yield f"{what}: time to accept all, median", "ms", seconds[_ROUNDS // 2] * 1e3
+        yield f"{what}: CPU per connection", "µs", (target.cpu_seconds() - cpu) / _ROUNDS / connections * 1e6
 
 
 async def _come(target: Target, connections: int) -> float:
@@ -48,7 +48,7 @@ async def _come(target: Target, connections: int) -> float:
         open_ones.append(connection)
         await connection.send_all(greeting)
         if not await connection.receive(1000):
-            raise TargetFailed(f"{target.name} turns clients away")
+            raise TargetFailed(f"{target.name} closed a new connection")
 
     open_ones: list[Connection] = []
     began = time.monotonic()

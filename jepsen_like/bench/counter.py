@@ -1,4 +1,4 @@
-"""The machine that ``tercet bench --machines`` measures."""
+"""The state machine that ``tercet bench --machines`` measures."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ __all__ = ["Counter"]
 
 
 class Counter(StateMachine):
-    """A number."""
+    """A replicated counter."""
 
     value: int = 0
 
     @command
     def add(self, n: int = 1) -> int:
-        """Add to it; what it is then."""
+        """Add ``n`` and return the new value."""
         self.value += n
         return self.value
 
     @query
     def read(self) -> int:
-        """What it is."""
+        """Return the current value."""
         return self.value

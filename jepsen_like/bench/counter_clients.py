@@ -1,8 +1,8 @@
-"""Callers of ``counter.Counter`` as an application has them: tasks that call, and call again when answered.
+"""A closed-loop load generator for ``counter.Counter`` that uses the public client.
 
     python -m tercet.jepsen_like.bench.counter_clients ENDPOINT CONNECTIONS CALLERS CALLS
 
-Writes how many calls a second were answered, and the CPU time of this process for each, in microseconds.
+It prints the calls per second, and this process's CPU time per call in microseconds.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def _measure(endpoint: str, connections: int, callers: int, calls: int) ->
 
 
 def main() -> None:
-    """Make all calls."""
+    """Run the benchmark."""
     endpoint, connections, callers, calls = sys.argv[1:]
     trio.run(_measure, endpoint, int(connections), int(callers), int(calls))
 

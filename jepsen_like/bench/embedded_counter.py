@@ -1,9 +1,9 @@
-"""A program that is one of three members, with the replicated counter; the leader calls it and says how fast.
+"""One of 3 embedded members with a replicated counter. The leader calls it and reports the throughput.
 
-    python -m tercet.jepsen_like.bench.embedded_counter NUMBER PORT,PORT,PORT IN_FLIGHT SECONDS FOLDER
+    python -m tercet.jepsen_like.bench.embedded_counter NUMBER PORT,PORT,PORT IN_FLIGHT SECONDS DIRECTORY
 
-What ``pysyncobj_counter`` is for PySyncObj, and it says the same: the leader writes 0 when it begins and,
-when it has ended, calls a second or a line that says what went wrong. The ports are for the members alone.
+The output matches that of ``pysyncobj_counter``: the leader prints 0 at the start, and the calls per second
+or an error message at the end. The ports are peer ports.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from .counter import Counter
 
 __all__ = ["main"]
 
-#: Who has led for so long is the one that is measured.
+#: A member starts the benchmark after it has been the leader for this long.
 STEADY_SECONDS = 1.0
 
 
 async def _until_it_leads(db: Client) -> None:
-    """Wait until this member has led for a while; for ever, if it never does."""
+    """Wait until this member has been the leader for ``STEADY_SECONDS``. On followers this never returns."""
     since = time.monotonic()
     while time.monotonic() - since < STEADY_SECONDS:
         await trio.sleep(0.05)
@@ -35,7 +35,7 @@ async def _until_it_leads(db: Client) -> None:
 
 
 async def _drive(db: Client, in_flight: int, seconds: float) -> None:
-    """Keep so many calls under way for so long."""
+    """Keep ``in_flight`` calls running for ``seconds``."""
     answered, before = 0, await db.call(Counter.read)
 
     async def call() -> None:
@@ -44,7 +44,7 @@ async def _drive(db: Client, in_flight: int, seconds: float) -> None:
             await db.call(Counter.add, 1)
             answered += 1
 
-    print(0.0, flush=True)  # it begins
+    print(0.0, flush=True)  # signals the start
     began = time.perf_counter()
     with trio.move_on_after(seconds):
         async with trio.open_nursery() as callers:
@@ -52,8 +52,11 @@ async def _drive(db: Client, in_flight: int, seconds: float) -> None:
                 callers.start_soon(call)
     took = time.perf_counter() - began
     counted = await db.call(Counter.read) - before
-    is_right = answered <= counted <= answered + in_flight  # the last ones were given up
-    print(answered / took if is_right else f"{answered} answers, but {counted} were counted", flush=True)
+    is_right = answered <= counted <= answered + in_flight  # the last calls were cancelled
+    print(
+        answered / took if is_right else f"{answered} calls completed, but the counter advanced by {counted}",
+        flush=True,
+    )
 
 
 async def _run(number: int, ports: list[str], in_flight: int, seconds: float, folder: str) -> None:
@@ -68,7 +71,7 @@ async def _run(number: int, ports: list[str], in_flight: int, seconds: float, fo
 
 
 def main() -> None:
-    """Be a member until killed."""
+    """Run a member until the process is killed."""
     number, ports, in_flight, seconds, folder = sys.argv[1:]
     trio.run(_run, int(number), ports.split(","), int(in_flight), float(seconds), folder)
 

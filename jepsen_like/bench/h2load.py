@@ -1,8 +1,8 @@
-"""Run nghttp2's h2load once and read what it measured.
+"""Run nghttp2's h2load and parse its measurements.
 
-h2load repeats one request over many HTTP/2 streams and writes a line a request (start, status, microseconds)
-into a log, from which the percentiles come. It checks the HTTP status only, so the caller must check by
-other means that the requests did what they should (``targets.revision``).
+h2load repeats one request over many HTTP/2 streams and logs one line per request (start, status,
+microseconds), from which the percentiles are computed. It checks only the HTTP status, so the caller must
+verify that the requests took effect (``Target.revision``).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ __all__ = ["Load", "LoadFailed", "Measurement", "parse_load", "run_h2load"]
 
 
 class LoadFailed(RuntimeError):
-    """h2load is missing, ended badly, or some requests were not answered with status 200."""
+    """h2load is missing or failed, or some responses had a status other than 200."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """``connections`` x ``streams`` requests under way at once."""
+    """A load of ``connections`` x ``streams`` concurrent requests."""
 
     connections: int
     streams: int
@@ -38,12 +38,12 @@ class Load:
 class Measurement:
     requests: int
     seconds: float
-    throughput: float  # requests a second
+    throughput: float  # requests per second
     latencies: Latencies
 
 
 def parse_load(text: str) -> Load:
-    """Read ``16x16``; ``ValueError`` names what is wrong."""
+    """Parse a load such as ``16x16``. Raise ``ValueError`` if it is invalid."""
     match = re.fullmatch(r"(\d+)x(\d+)", text.strip())
     if not match or not 0 < int(match[1]) <= 1000 or not 0 < int(match[2]) <= 1000:
         raise ValueError(f"a load is CONNECTIONSxSTREAMS, each 1 to 1000, such as 16x16; got {text!r}")
@@ -60,13 +60,14 @@ def run_h2load(
     window_bits: int = 20,
     http1: tuple[str, str] | None = None,
 ) -> Measurement:
-    """Send ``requests`` gRPC calls of ``body`` to ``url`` and measure them.
+    """Send ``requests`` gRPC calls with ``body`` to ``url`` and measure them.
 
     Args:
-        http1: method and type of the body: over HTTP/1.1, one after the other on each connection.
+        http1: The method and content type for HTTP/1.1, with one request at a time per connection. None:
+            gRPC.
 
     Raises:
-        LoadFailed: h2load is missing or a request failed; nothing is known of the others.
+        LoadFailed: h2load is missing or a request failed. No measurement is available.
     """
     program = shutil.which("h2load")
     if program is None:
@@ -88,7 +89,7 @@ def run_h2load(
         try:
             done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_seconds)
         except subprocess.TimeoutExpired:
-            raise LoadFailed(f"h2load did not end within {timeout_seconds:.0f} s at {url}") from None
+            raise LoadFailed(f"h2load timed out after {timeout_seconds:.0f} s at {url}") from None
         return _read(done.stdout, log, requests)
 
 

@@ -1,7 +1,7 @@
-"""The speeds of our own instruments, against the budgets of the design: simulator, explorer, checkers.
+"""Benchmark the simulator, the explorer and the checkers against their performance budgets.
 
-Everything is measured in CPU seconds of this process, so a busy machine disturbs it little; a budget is a
-promise about an idle core all the same.
+All times are CPU seconds of this process, so other load on the host has little effect. The budgets
+nevertheless assume an idle core.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from ..history.synthetic import etcd_history
 
 __all__ = ["Speed", "own_speeds"]
 
-#: A client of the budget's cluster: five of them with pauses up to this (ms) make 100 operations a second.
+#: With pauses of up to this many ms, 5 clients make the 100 operations per second that the budget assumes.
 _PAUSE_MS = 80
 _SEEDS = range(1, 7)
 
 
 @dataclass(frozen=True, slots=True)
 class Speed:
-    """One instrument's speed. ``kept``: within its budget in this run."""
+    """The speed of one component. ``kept`` is true if it met its budget in this run."""
 
     what: str
     measured: float
@@ -48,10 +48,10 @@ def _at_most(what: str, measured: float, unit: str, most: float) -> Speed:
 
 
 def own_speeds(histories: Path | None) -> Iterator[Speed]:
-    """Measure one after the other.
+    """Measure each component in turn.
 
     Args:
-        histories: a folder of recorded histories to check; None leaves that row out.
+        histories: A directory of recorded histories to check; None skips that row.
     """
     yield from _explored()
     yield from _simulated()
@@ -70,7 +70,7 @@ def _explored() -> Iterator[Speed]:
 
 
 def _simulated() -> Iterator[Speed]:
-    """Three nodes, about 100 operations a virtual second, no faults; the check is not counted."""
+    """Measure 3 nodes at about 100 operations per virtual second, without faults and excluding the check."""
     virtual = cpu = operations = 0.0
     for seed in _SEEDS:
         plan = Plan(seed=seed, clients=5, pause_ms=_PAUSE_MS, profile="mix", faults="none")
@@ -83,7 +83,7 @@ def _simulated() -> Iterator[Speed]:
 
 
 def _campaign() -> Iterator[Speed]:
-    """As ``tercet campaign run`` draws them, all faults, checking counted."""
+    """Measure runs as ``tercet campaign run`` generates them, with all faults and including the check."""
     began = time.process_time()
     for seed in _SEEDS:
         run_plan(Plan(seed=seed, nodes=3))

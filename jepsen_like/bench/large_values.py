@@ -1,6 +1,6 @@
-"""Large values: how long a user waits beside somebody who reads all of them, or who asks and never reads.
+"""Large-value benchmark: put latency while another client reads all values or never reads its responses.
 
-Three members, since a leader that does nothing else for a second loses its leadership; that is counted.
+It uses 3 members and counts leader changes, because a leader that is busy for a second loses its leadership.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _PREFIX = b"/large/"
 _EVERYTHING = rpc.RangeRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0")
 _VALUE_BYTES = 500_000
 _READS = 10
-_UNREAD = 50  # requests of the client that never reads
+_UNREAD = 50  # requests from the client that never reads
 _UNREAD_KEYS = 80
 _UNREAD_SECONDS = 5.0
 
@@ -34,10 +34,10 @@ _UNREAD_SECONDS = 5.0
 def large_value_figures(
     name: str, values: int, folder: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
-    """So many values of 500 kB on three fresh members.
+    """Measure a fresh cluster of 3 members that holds ``values`` values of 500 kB.
 
     Raises:
-        TargetFailed, LoadFailed: a server died, or a request failed.
+        TargetFailed, LoadFailed: A server died, or a request failed.
     """
     with Target(name, 3, folder) as target:
         progress(f"{name}: {values:,} values of 500 kB")
@@ -48,13 +48,13 @@ def large_value_figures(
         began = time.monotonic()
         stalled = trio.run(beside, target.url(""), lambda: [read() for _ in range(_READS)])
         yield f"{what}: read {_READS} times", "s", time.monotonic() - began
-        yield f"{what}: longest put meanwhile", "ms", stalled * 1e3
-        progress(f"{name}: {_UNREAD} answers that nobody reads")
+        yield f"{what}: slowest concurrent put", "ms", stalled * 1e3
+        progress(f"{name}: {_UNREAD} unread responses")
         stalled = trio.run(beside, target.url(""), lambda: trio.run(_never_read, target.url("")))
-        what = f"{_UNREAD} answers of {_UNREAD_KEYS * _VALUE_BYTES // 1_000_000} MB that nobody reads"
-        yield f"longest put beside {what}", "ms", stalled * 1e3
+        what = f"{_UNREAD} unread responses of {_UNREAD_KEYS * _VALUE_BYTES // 1_000_000} MB"
+        yield f"slowest put with {what}", "ms", stalled * 1e3
         yield f"memory with {what}", "MB", target.memory_bytes() / 1e6
-        yield "changes of leader meanwhile", "", float(target.term() - term)
+        yield "leader changes during these tests", "", float(target.term() - term)
 
 
 async def _fill(endpoint: str, values: int) -> None:
@@ -64,7 +64,7 @@ async def _fill(endpoint: str, values: int) -> None:
 
 
 async def _never_read(endpoint: str) -> None:
-    """Ask on one connection, and take nothing of what comes."""
+    """Send requests on one connection and never read the responses."""
     world = real_world("unread", log_level="fatal", environment={})
     request = rpc.RangeRequest(key=_PREFIX, range_end=_PREFIX + b"%06d" % _UNREAD_KEYS).SerializeToString()
     transport = await Dialer(world).dial(endpoint)

@@ -1,4 +1,4 @@
-"""The requests that the load generator repeats: real protobuf messages in gRPC's five-byte frame."""
+"""The requests that the load generator repeats: protobuf messages with gRPC's 5-byte prefix."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ class Operation:
     path: str
     body: bytes
     writes: bool
-    #: The weight of this operation in the number of requests asked for: reads are cheaper, so more of them.
+    #: Scales the number of requests. Reads are cheaper, so more of them are sent.
     weight: float = 1.0
-    #: Over HTTP/1.1: one request at a time on a connection, whatever the load says of streams.
+    #: Use HTTP/1.1, with one request at a time per connection regardless of the load's streams.
     http1: bool = False
-    #: For HTTP/1.1.
+    #: Used only with HTTP/1.1.
     method: str = "POST"
     content_type: str = "application/json"
 
 
 def grpc_frame(message: bytes) -> bytes:
-    """Put gRPC's prefix (not compressed, length) before a serialised message."""
+    """Prepend gRPC's prefix (uncompressed flag, length) to a serialized message."""
     return b"\x00" + len(message).to_bytes(4, "big") + message
 
 
@@ -54,7 +54,7 @@ def _json(**fields: object) -> bytes:
 
 _RANGE = "/etcdserverpb.KV/Range"
 
-#: In the order in which a round runs them: reads of a fresh server, writes, and reads after the burst.
+#: In execution order: reads on a fresh server, writes, and reads after the writes.
 OPERATIONS: tuple[Operation, ...] = (
     Operation("range-serializable", _RANGE, _range(True), writes=False, weight=2.0),
     Operation("range-linearizable", _RANGE, _range(False), writes=False, weight=2.0),
@@ -73,7 +73,7 @@ OPERATIONS: tuple[Operation, ...] = (
 
 _V2_KEY = "/v2/keys/bench/key-0001"
 
-#: The same of API 2.
+#: The operations for the v2 API.
 V2_OPERATIONS: tuple[Operation, ...] = (
     Operation(
         "v2-put", _V2_KEY, b"value=" + b"v" * VALUE_BYTES, writes=True, weight=0.2, http1=True,

@@ -1,12 +1,13 @@
-"""One member of a PySyncObj cluster with a replicated counter; the leader calls it and says how fast.
+"""One member of a PySyncObj cluster with a replicated counter. The leader calls it and reports the
+throughput.
 
-    python pysyncobj_counter.py NUMBER PORT,PORT,PORT IN_FLIGHT SECONDS FOLDER
+    python pysyncobj_counter.py NUMBER PORT,PORT,PORT IN_FLIGHT SECONDS DIRECTORY
 
-The leader writes 0 when it begins and calls a second when it has ended, or a line that says what went wrong.
+The leader prints 0 at the start, and the calls per second or an error message at the end.
 
-PySyncObj has no clients: its callers live in the members' own processes, so no network lies between them. By
-its defaults nothing is written to a disk. The two periods are set as low as made it fastest with few calls
-under way; its defaults suit thousands. The time-outs are long, so that a busy machine changes no leader.
+PySyncObj has no network clients: callers run inside a member's process. By default it writes nothing to disk.
+The two periods are tuned for the best throughput with few calls in flight; the defaults suit thousands. The
+timeouts are long so that a busy host causes no leader change.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ PERIODS = {
     "appendEntriesPeriod": 0.005, "autoTickPeriod": 0.001,
     "raftMinTimeout": 2.0, "raftMaxTimeout": 4.0, "connectionTimeout": 10.0,
 }  # fmt: skip
-#: Who has led for so long is the one that is measured.
+#: A member starts the benchmark after it has been the leader for this long.
 STEADY_SECONDS = 1.0
 
 
 class Counter(SyncObj):  # type: ignore[misc]
-    """As ``counter.Counter``."""
+    """The PySyncObj equivalent of ``counter.Counter``."""
 
     def __init__(self, own: str, others: list[str]) -> None:
         super().__init__(own, others, SyncObjConf(**PERIODS))
@@ -36,27 +37,27 @@ class Counter(SyncObj):  # type: ignore[misc]
 
     @replicated  # type: ignore[untyped-decorator]
     def add(self, n: int) -> int:
-        """Add to it; what it is then."""
+        """Add ``n`` and return the new value."""
         self.value += n
         return self.value
 
 
 def _drive(counter: Counter, in_flight: int, seconds: float) -> None:
-    """Keep so many calls under way for so long."""
+    """Keep ``in_flight`` calls running for ``seconds``."""
     done = threading.Event()
     errors: list[int] = []
     answered = 0
 
     def finished(result: object, error: int) -> None:
         nonlocal answered
-        if error:  # raised here it would be lost with PySyncObj's thread
+        if error:  # an exception here would be lost in PySyncObj's thread
             errors.append(error)
             done.set()
         elif not done.is_set():
             answered += 1
             counter.add(1, callback=finished)
 
-    print(0.0, flush=True)  # it begins
+    print(0.0, flush=True)  # signals the start
     began = time.perf_counter()
     for _ in range(in_flight):
         counter.add(1, callback=finished)
@@ -67,7 +68,7 @@ def _drive(counter: Counter, in_flight: int, seconds: float) -> None:
 
 
 def main() -> None:
-    """Be a member until killed."""
+    """Run a member until the process is killed."""
     number, in_flight, seconds = int(sys.argv[1]), int(sys.argv[3]), float(sys.argv[4])
     addresses = [f"127.0.0.1:{port}" for port in sys.argv[2].split(",")]
     counter = Counter(addresses.pop(number), addresses)

@@ -1,13 +1,12 @@
-"""Many keys and many revisions: how a server starts, what it takes, and how long it stalls.
+"""Scale benchmark: startup time, memory and stalls with many keys and revisions.
 
-One member of each target gets the same keys, one after the other: it is filled by transactions, its memory
-is read, everything is read at once, it is stopped and started, and memory is read again. Then it takes as
-many puts of one key and is told to compact them, while one client puts on and notes how long each put takes:
-the longest is the stall that a user would see; so it is beside other large requests (``stalls``). Watchers
-and leases (``crowds``) have members of their own. A ratio is the reference's figure over ours.
+One member of each target is filled with the same keys by transactions. The benchmark measures its memory,
+reads all keys, restarts it and measures memory again. It then writes as many revisions of one key and
+compacts them, while one client keeps writing; that client's slowest put is the stall that users would see.
+``stalls`` does the same for other large requests. Watchers and leases (``watch_lease_scale``) use separate
+members. A ratio is the reference's value divided by Tercet's.
 
-Seconds of the clock depend on what else the machine does; the CPU time of the server does so less, and is
-shown beside them.
+Wall-clock times depend on other load on the host, so the server's CPU time is shown next to them.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ __all__ = ["PARTS", "ScaleRow", "measure_scale"]
 
 _PREFIX = b"/scale/"
 _LEASED = 100_000  # keys on one lease
-_STALL_SECONDS = 15.0  # for so long a client puts on after the compaction was asked for
+_STALL_SECONDS = 15.0  # how long the client keeps writing after the compaction request
 _RESTART_SECONDS = 120.0
-_PATIENCE_SECONDS = 1_800.0  # on a machine that is busy with other things
+_PATIENCE_SECONDS = 1_800.0  # allows for a busy host
 
 
 @dataclass(frozen=True, slots=True)
 class ScaleRow:
-    """One figure for all targets, in the order in which they were given."""
+    """One metric for all targets, in the order in which the targets were given."""
 
     what: str
     unit: str
@@ -51,7 +50,7 @@ class ScaleRow:
 
     @property
     def ratio(self) -> float | None:
-        """The reference's figure over ours; above 1 we are better. None: nothing to compare with."""
+        """The reference's value divided by Tercet's, so above 1 Tercet is better. None: not comparable."""
         return self.figures[1] / self.figures[0] if len(self.figures) > 1 and self.figures[0] else None
 
     def as_json(self) -> dict[str, object]:
@@ -61,12 +60,12 @@ class ScaleRow:
 def measure_scale(
     targets: tuple[str, ...], counts: Mapping[str, int], progress: Callable[[str], None]
 ) -> Iterator[ScaleRow]:
-    """Measure every target with so many of each kind of ``PARTS``; yield the figures side by side.
+    """Measure every target with ``counts[part]`` items for each part in ``PARTS``, and yield the rows.
 
-    A part that is asked for with 0, or not at all, is left out.
+    A part whose count is 0 or missing is skipped.
 
     Raises:
-        TargetFailed, LoadFailed: a server died, or a request failed.
+        TargetFailed, LoadFailed: A server died, or a request failed.
     """
     for part, measure in PARTS.items():
         count = counts.get(part, 0)
@@ -89,12 +88,12 @@ def _figures(name: str, keys: int, folder: Path, progress: Callable[[str], None]
         body, path = request.SerializeToString(), target.url("/etcdserverpb.KV/Range")
         what = f"a range over {keys:,} keys"
         yield from _timed(target, what, large_request(path, body))
-        progress(f"{name}: putting beside large reads")
+        progress(f"{name}: writing during large reads")
         yield from reading_figures(target, _PREFIX)
         progress(f"{name}: restarting")
         began = time.monotonic()
         target.restart(_RESTART_SECONDS)
-        yield "restart, until healthy (stopping counted)", "s", time.monotonic() - began
+        yield "restart until healthy, including shutdown", "s", time.monotonic() - began
         yield "restart, CPU", "s", target.cpu_seconds()
         yield "memory after the restart", "MB", target.memory_bytes() / 1e6
         progress(f"{name}: putting {keys:,} revisions")
@@ -103,15 +102,15 @@ def _figures(name: str, keys: int, folder: Path, progress: Callable[[str], None]
         run_h2load(path, put, Load(16, 16), keys, timeout_seconds=_PATIENCE_SECONDS)
         progress(f"{name}: compacting")
         quiet, stalled = trio.run(_compact, target.url(""))
-        yield "longest put before the compaction", "ms", quiet * 1e3
-        yield f"longest put while {keys:,} revisions are compacted", "ms", stalled * 1e3
+        yield "slowest put before the compaction", "ms", quiet * 1e3
+        yield f"slowest put while {keys:,} revisions are compacted", "ms", stalled * 1e3
         yield "memory after the compaction", "MB", target.memory_bytes() / 1e6
         progress(f"{name}: deleting")
         yield from deletion_figures(target, _PREFIX, min(keys, _LEASED))
 
 
 def _timed(target: Target, what: str, work: Callable[[], object]) -> Iterator[Figure]:
-    """How long ``work`` takes, and how much of it the server computes."""
+    """Yield the wall-clock time of ``work`` and the server's CPU time during it."""
     began, cpu = time.monotonic(), target.cpu_seconds()
     work()
     yield what, "s", time.monotonic() - began
@@ -119,7 +118,7 @@ def _timed(target: Target, what: str, work: Callable[[], object]) -> Iterator[Fi
 
 
 async def _compact(endpoint: str) -> tuple[float, float]:
-    """The longest put of a client before, and one while everything old is compacted, in seconds."""
+    """Return the slowest put before and during a full compaction, in seconds."""
     async with scale_client(endpoint) as client:
         before = await longest_put(client, 5.0)
         revision = (await client.get(_PREFIX + b"hot")).header.revision
@@ -128,7 +127,7 @@ async def _compact(endpoint: str) -> tuple[float, float]:
     return before, after
 
 
-#: What there may be many of, and how that is measured.
+#: The benchmark for each dimension of scale.
 PARTS: Final[Mapping[str, Callable[[str, int, Path, Callable[[str], None]], Iterator[Figure]]]] = {
     "keys": _figures,
     "watchers": watcher_figures,

@@ -1,8 +1,8 @@
-"""How long a user waits beside somebody else's large request: one client puts on and on meanwhile.
+"""Stall benchmark: the latency of one client's puts during another client's large request.
 
-Each figure is the longest put of that client while the whole store was read, hashed, sent, written anew, or
-deleted. A put that is committed after a large deletion waits until it is carried out, with every server; a
-put beside a read should not notice it.
+Each metric is the slowest put while the whole store is read, hashed, sent as a snapshot, defragmented or
+deleted. On any server, a put that commits after a large deletion waits until the deletion is applied. A read
+should not delay puts.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ __all__ = [
 
 _BESIDE = b"/beside"
 _VALUE = b"v" * VALUE_BYTES
-_IN_ONE = 100  # puts in a transaction while filling
+_IN_ONE = 100  # puts per transaction while filling
 _FILLERS = 8
-_WINDOW_BITS = 30  # of who reads everything
+_WINDOW_BITS = 30  # HTTP/2 window of the client that reads everything
 _LEASE_ID = 4711
 _PATIENCE_SECONDS = 1_800.0
 
 
 def scale_client(endpoint: str) -> RpcClient:
-    """A client that waits for long."""
+    """Return a client with a long request timeout."""
     world = real_world("scale", log_level="fatal", environment={})
     return open_client(world, [endpoint], request_timeout=60.0)
 
 
 async def fill(endpoint: str, prefix: bytes, keys: int, lease: int = 0) -> None:
-    """Put so many keys, a hundred in a transaction, from a few clients at once."""
+    """Write ``keys`` keys, 100 per transaction, from several concurrent tasks."""
 
     async def part(client: RpcClient, first: int) -> None:
         for start in range(first * _IN_ONE, keys, _FILLERS * _IN_ONE):
@@ -66,21 +66,21 @@ async def fill(endpoint: str, prefix: bytes, keys: int, lease: int = 0) -> None:
 
 
 async def longest_put(client: RpcClient, seconds: float) -> float:
-    """The longest put of a client that puts one after the other for so long, in seconds."""
+    """Write sequentially for ``seconds``, and return the latency of the slowest put in seconds."""
     longest, end = 0.0, trio.current_time() + seconds
     while trio.current_time() < end:
         began = trio.current_time()
-        with suppress(OutcomeUnknown):  # the server gave it up: the wait was as long as it lets one wait
+        with suppress(OutcomeUnknown):  # a server timeout counts with the time that it took
             await client.put(_BESIDE, _VALUE)
         longest = max(longest, trio.current_time() - began)
     return longest
 
 
 async def beside(endpoint: str, work: Callable[[], object]) -> float:
-    """The longest put of a client while ``work`` runs in a thread, in seconds."""
+    """Return the latency of the slowest put, in seconds, while ``work`` runs in a thread."""
     longest = 0.0
     async with scale_client(endpoint) as client, trio.open_nursery() as nursery:
-        await client.put(_BESIDE, b"")  # connected
+        await client.put(_BESIDE, b"")  # establishes the connection
         done = trio.Event()
 
         async def run() -> None:
@@ -94,7 +94,7 @@ async def beside(endpoint: str, work: Callable[[], object]) -> float:
 
 
 def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
-    """Beside requests that look at every key of the store."""
+    """Measure stalls during requests that scan every key."""
     everything = rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0", serializable=True)
     in_txn = rpc.TxnRequest(success=[rpc.RequestOp(request_range=everything)])
     requests = {
@@ -106,32 +106,32 @@ def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
     for what, (method, message) in requests.items():
         began = time.monotonic()
         stalled = trio.run(beside, target.url(""), large_request(target.url(f"/{method}"), message))
-        yield f"all keys {what}, beside puts", "s", time.monotonic() - began
-        yield f"longest put while all keys are {what}", "ms", stalled * 1e3
+        yield f"all keys {what}, with concurrent puts", "s", time.monotonic() - began
+        yield f"slowest put while all keys are {what}", "ms", stalled * 1e3
     stalled = trio.run(beside, target.url(""), lambda: _read_json(target, everything))
-    yield "longest put while all keys are read as JSON", "ms", stalled * 1e3
+    yield "slowest put while all keys are read as JSON", "ms", stalled * 1e3
     path = target.url("/etcdserverpb.Maintenance/Defragment")
     stalled = trio.run(beside, target.url(""), large_request(path, b""))
-    yield "longest put while the file is defragmented", "ms", stalled * 1e3
+    yield "slowest put while the file is defragmented", "ms", stalled * 1e3
 
 
 def deletion_figures(target: Target, prefix: bytes, leased: int) -> Iterator[Figure]:
-    """Beside the end of a lease of so many keys, and the deletion of all."""
+    """Measure stalls while a lease with ``leased`` keys is revoked, and while all keys are deleted."""
     grant = rpc.LeaseGrantRequest(ID=_LEASE_ID, TTL=3600).SerializeToString()
     large_request(target.url("/etcdserverpb.Lease/LeaseGrant"), grant)()
     trio.run(fill, target.url(""), b"/leased/", leased, _LEASE_ID)
     revoke = rpc.LeaseRevokeRequest(ID=_LEASE_ID).SerializeToString()
     path = target.url("/etcdserverpb.Lease/LeaseRevoke")
     stalled = trio.run(beside, target.url(""), large_request(path, revoke))
-    yield f"longest put while a lease of {leased:,} keys ends", "ms", stalled * 1e3
+    yield f"slowest put while a lease with {leased:,} keys is revoked", "ms", stalled * 1e3
     delete = rpc.DeleteRangeRequest(key=prefix, range_end=prefix[:-1] + b"0").SerializeToString()
     path = target.url("/etcdserverpb.KV/DeleteRange")
     stalled = trio.run(beside, target.url(""), large_request(path, delete))
-    yield "longest put while all keys are deleted", "ms", stalled * 1e3
+    yield "slowest put while all keys are deleted", "ms", stalled * 1e3
 
 
 def large_request(path: str, message: bytes) -> Callable[[], object]:
-    """How to send one request whose answer may be long."""
+    """Return a function that sends one request whose response may be large."""
     body = grpc_frame(message)
     return lambda: run_h2load(
         path, body, Load(1, 1), 1, timeout_seconds=_PATIENCE_SECONDS, window_bits=_WINDOW_BITS

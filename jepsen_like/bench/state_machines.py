@@ -1,12 +1,14 @@
-"""A counter as a state machine of one's own, beside our own Put and beside PySyncObj, in the same rounds.
+"""Benchmark a user-defined counter against Tercet's Put and against PySyncObj, in the same rounds.
 
-Three members each, on one machine. Ours sync every call to the disk before they answer; PySyncObj answers
-from memory, before anything reaches a disk.
+Each cluster has 3 members on one host. Tercet fsyncs every call before it responds; PySyncObj responds from
+memory, before anything reaches a disk.
 
-Our counter is called by ``h2load``, a request for each call, as from any language; and by our own client in a
-process beside the members, whose calls travel in company. There all tasks use one client, as those of one
-program do, or as many clients as there are connections. And it is called from inside a member, by tasks of
-the program in which the leader runs: the only way in which PySyncObj can be called.
+Tercet's counter is called in three ways:
+
+- By ``h2load``, with one request per call, as from any language.
+- By the Python client in a separate process, which batches calls. The tasks share either one client, as in a
+  single program, or one client per connection.
+- By tasks in the program that embeds the leader. This is the only way to call PySyncObj.
 """
 
 from __future__ import annotations
@@ -33,24 +35,24 @@ from .targets import Target, TargetFailed, cpu_seconds
 __all__ = ["MachineRow", "measure_machines"]
 
 _MEMBERS: Final = 3
-_CALLS_A_SECOND: Final = 15_000.0  # to size the runs with ...
-_CALLS_OF_ONE: Final = 1_000.0  # ... and of each that is under way
+_CALLS_A_SECOND: Final = 15_000.0  # estimated throughput, used to size the runs
+_CALLS_OF_ONE: Final = 1_000.0  # the same estimate per in-flight call
 _PATIENCE: Final = 60.0
-_CALLS_PATIENCE: Final = 300.0  # for all calls of our client
+_CALLS_PATIENCE: Final = 300.0  # for all calls of the Python client
 _PATH: Final = "/tercetpb.Machines/Call"
 _PLACE: Final = "tercet.jepsen_like.bench.counter:Counter"
 
 
 class MachineRow(NamedTuple):
-    """Calls a second, those as a part of our Put's in the same rounds, and the CPU time of all members.
+    """One result: calls per second, their ratio to Put in the same rounds, and the CPU time of all members.
 
-    Callers are in it where they are Python: those of PySyncObj in its leader, ours in a process of their own.
+    The CPU time includes Python callers: PySyncObj's run in its leader, Tercet's in a separate process.
     """
 
     what: str
     throughput: float
     ratio: float
-    cpu_us: float  # a call
+    cpu_us: float  # per call
 
     def as_json(self) -> dict[str, object]:
         return self._asdict()
@@ -64,10 +66,10 @@ class _Sample(NamedTuple):
 def measure_machines(
     load: Load, seconds: float, rounds: int, progress: Callable[[str], None]
 ) -> Iterator[MachineRow]:
-    """Measure; PySyncObj only where it is installed.
+    """Run the benchmark. PySyncObj is included only if it is installed.
 
     Raises:
-        LoadFailed, TargetFailed: something did not answer, or the counter has counted wrongly.
+        LoadFailed, TargetFailed: A process did not respond, or the counter has the wrong value.
     """
     in_flight = load.connections * load.streams
     calls = max(4 * in_flight, int(seconds * min(_CALLS_A_SECOND, _CALLS_OF_ONE * in_flight)))
@@ -108,38 +110,38 @@ def _add(target: Target, load: Load, calls: int) -> _Sample:
 
 
 def _call_through_one(target: Target, load: Load, calls: int) -> _Sample:
-    """As many tasks, but of one program with one client: what PySyncObj's callers are."""
+    """Call from the same number of tasks that share one client, like PySyncObj's callers."""
     return _call(target, Load(1, load.connections * load.streams), calls)
 
 
 def _call(target: Target, load: Load, calls: int) -> _Sample:
-    """As an application does: tasks that use ``tercet.connect`` and ``Client.call``."""
+    """Call from tasks that use ``tercet.connect`` and ``Client.call``, like an application."""
     endpoint = f"127.0.0.1:{target.leader_port}"
     words = [sys.executable, "-m", "tercet.jepsen_like.bench.counter_clients", endpoint]
     words += map(str, (load.connections, load.streams, calls))
     with _counting(target, calls):
         done = subprocess.run(words, capture_output=True, text=True, timeout=_CALLS_PATIENCE)
     if done.returncode:
-        raise LoadFailed(f"our client failed: {done.stderr}")
+        raise LoadFailed(f"the Python client failed: {done.stderr}")
     return _Sample(*map(float, done.stdout.split()))
 
 
 @contextmanager
 def _counting(target: Target, calls: int) -> Iterator[None]:
-    """Raise ``LoadFailed`` unless the counter counts so many calls meanwhile."""
+    """Raise ``LoadFailed`` unless the counter advances by ``calls`` during the block."""
     before = _value(target)
     yield
     counted = _value(target) - before
     if counted != calls:
-        raise LoadFailed(f"{calls} calls were made, but the counter has counted {counted}")
+        raise LoadFailed(f"{calls} calls were made, but the counter advanced by {counted}")
 
 
-#: What is measured, and of how many calls: the quicker ones need more for the same time.
+#: Each variant's name, function and call multiplier; faster variants need more calls for the same duration.
 _WAYS: Final = (
     ("Put", _put, 1),
     ("Counter.add", _add, 1),
     ("db.call(Counter.add)", _call, 3),
-    ("the same, one client", _call_through_one, 3),
+    ("db.call, one shared client", _call_through_one, 3),
 )
 
 
@@ -148,20 +150,20 @@ def _value(target: Target) -> int:
     words = [sys.executable, "-m", "tercet.net.cli.ctl", "--endpoints", endpoint, "call", "counter.read"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=_PATIENCE)
     if done.returncode:
-        raise TargetFailed(f"the counter does not answer: {done.stderr}")
+        raise TargetFailed(f"failed to read the counter: {done.stderr}")
     return int(json.loads(done.stdout))
 
 
-#: Members that call themselves, as Python is started with them.
+#: Python arguments of the programs that embed a member and call it.
 _PROGRAMS: Final[dict[str, tuple[str, ...]]] = {
-    "the same, from inside a member": ("-m", "tercet.jepsen_like.bench.embedded_counter"),
+    "db.call, embedded member": ("-m", "tercet.jepsen_like.bench.embedded_counter"),
 }
 if find_spec("pysyncobj") is not None:
     _PROGRAMS["PySyncObj"] = (str(Path(__file__).with_name("pysyncobj_counter.py")),)
 
 
 def _from_inside(program: Sequence[str], more: Sequence[str], seconds: float) -> _Sample:
-    """Start three members, of which the leader calls the counter for so long."""
+    """Start 3 embedded members whose leader calls the counter for ``seconds``."""
     with ExitStack() as stack, selectors.DefaultSelector() as selector:
         ports = ",".join(map(str, held_ports(_MEMBERS, stack)))
         members = []
@@ -171,7 +173,7 @@ def _from_inside(program: Sequence[str], more: Sequence[str], seconds: float) ->
             stack.callback(_kill, process)
             selector.register(process.stdout, selectors.EVENT_READ)  # type: ignore[arg-type]
             members.append(process)
-        _next_number(selector)  # it has begun
+        _next_number(selector)  # wait for the start signal
         before = sum(cpu_seconds(process.pid) for process in members)
         throughput = _next_number(selector)
         spent = sum(cpu_seconds(process.pid) for process in members) - before
@@ -179,15 +181,15 @@ def _from_inside(program: Sequence[str], more: Sequence[str], seconds: float) ->
 
 
 def _next_number(selector: selectors.BaseSelector) -> float:
-    """What the leader says next."""
+    """Return the next number that the leader prints."""
     ready = selector.select(_PATIENCE)
     if not ready:
-        raise TargetFailed(f"the members have said nothing for {_PATIENCE:.0f} s")
+        raise TargetFailed(f"the members printed nothing for {_PATIENCE:.0f} s")
     line = ready[0][0].fileobj.readline().strip()  # type: ignore[union-attr]
     try:
         return float(line)
     except ValueError:
-        raise TargetFailed(line or "a member has ended; see above") from None
+        raise TargetFailed(line or "a member exited; see its output above") from None
 
 
 def _kill(process: subprocess.Popen[str]) -> None:

@@ -1,4 +1,4 @@
-"""The servers under measurement: real processes with etcd's flags, on loopback, data on the same disk."""
+"""The servers under test: real processes with etcd's flags on loopback, with their data on the same disk."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ..real.port_reservation import held_ports
 
 __all__ = ["COMMANDS", "Target", "TargetFailed", "cpu_seconds"]
 
-#: What starts one member of each known target; anything else is taken as a command line with etcd's flags.
+#: The command for each known target. Any other name is used as a command that accepts etcd's flags.
 COMMANDS: dict[str, tuple[str, ...]] = {
     "tercet": (sys.executable, "-m", "tercet"),
     "etcd": ("etcd",),
@@ -30,21 +30,21 @@ _TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pid: int) -> float:
-    """CPU time that a process has used so far, user and system."""
+    """Return the user and system CPU time that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS_A_SECOND
 
 
 class TargetFailed(RuntimeError):
-    """A server did not start, or died; the message ends with the last lines of its log."""
+    """A server failed to start or died. The message may end with the last lines of its log."""
 
 
 class Target:
-    """One cluster of one or three members of one kind; a context manager that stops what it started."""
+    """A cluster of one server program. It is a context manager that stops its processes at exit."""
 
     def __init__(self, name: str, members: int, folder: Path, flags: Sequence[str] = ()) -> None:
         self.name = name
-        self.flags = flags  # more than every member needs
+        self.flags = flags  # extra flags for every member
         self.members = members
         self.folder = folder / f"{name.replace('/', '_').replace(' ', '_')}-{members}"
         self.folder.mkdir(parents=True)
@@ -100,34 +100,34 @@ class Target:
             if status.get("leader") == status["header"]["member_id"]:
                 self.leader_port = port
                 return
-        raise TargetFailed(f"{self.name}: no member says that it leads")
+        raise TargetFailed(f"{self.name}: no member reports itself as the leader")
 
     def url(self, path: str) -> str:
-        """The leader's address for a gRPC path."""
+        """Return the leader's URL for a path."""
         return f"http://127.0.0.1:{self.leader_port}{path}"
 
     def term(self) -> int:
-        """The leader's term."""
+        """Return the leader's term."""
         return int(_gateway(self.leader_port, "/v3/maintenance/status")["raftTerm"])
 
     def revision(self) -> int:
-        """The store's revision at the leader: tells whether the writes really happened."""
+        """Return the leader's revision, which shows whether writes took effect."""
         return int(_gateway(self.leader_port, "/v3/maintenance/status")["header"].get("revision", 0))
 
     def v2_index(self) -> int:
-        """How many changes the leader's store of API 2 has seen."""
+        """Return the index of the leader's v2 store."""
         with urlopen(self.url("/v2/keys"), timeout=10) as answer:
             return int(answer.headers["X-Etcd-Index"])
 
     def cpu_seconds(self) -> float:
-        """CPU time used so far by all members together, user and system."""
+        """Return the user and system CPU time of all members."""
         for process in self.processes:
             if process.poll() is not None:
-                raise TargetFailed(f"a member of {self.name} ended with exit status {process.returncode}")
+                raise TargetFailed(f"a member of {self.name} exited with status {process.returncode}")
         return sum(cpu_seconds(process.pid) for process in self.processes)
 
     def memory_bytes(self) -> int:
-        """Resident memory of all members together, shared pages of mapped files left out."""
+        """Return the resident memory of all members, excluding pages of mapped files."""
         total = 0
         for process in self.processes:
             status = Path(f"/proc/{process.pid}/status").read_text()
@@ -135,7 +135,7 @@ class Target:
         return total
 
     def restart(self, seconds: float) -> None:
-        """Stop every member and start it again on its data; ready within ``seconds``."""
+        """Restart every member on its data, and wait up to ``seconds`` until all are ready."""
         self.stop()
         self.processes.clear()
         for number in range(self.members):

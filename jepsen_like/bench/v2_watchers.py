@@ -1,6 +1,6 @@
-"""Clients that wait for one key of API 2, each on a connection of its own, as every client of it does.
+"""Benchmark of v2 API watchers that long-poll one key, each on its own connection.
 
-The time of a put runs until the last of them has its event and the end of its answer; then all ask again.
+A put's latency lasts until every watcher has received its complete response. Then all watchers poll again.
 """
 
 from __future__ import annotations
@@ -36,24 +36,24 @@ _PUT: Final = (
 def waiter_figures(
     name: str, waiters: int, folder: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
-    """So many waiting clients of one member.
+    """Measure one member with ``waiters`` watchers.
 
     Raises:
-        TargetFailed: it died, or ended an answer too early.
+        TargetFailed: The server died or ended a response early.
     """
     raise_open_files_limit()
     with Target(name, 1, folder, ("--enable-v2",)) as target:
-        progress(f"{name}: {waiters:,} waiting clients of API 2")
+        progress(f"{name}: {waiters:,} v2 watchers")
         cpu = target.cpu_seconds()
         delays = trio.run(_wait_and_put, target, waiters)
-        what = f"{waiters:,} waiting clients of API 2"
-        yield f"{what}: a put until the last has it, median", "ms", statistics.median(delays) * 1e3
+        what = f"{waiters:,} v2 watchers"
+        yield f"{what}: put to last delivery, median", "ms", statistics.median(delays) * 1e3
         spent = target.cpu_seconds() - cpu
-        yield f"{what}: CPU of a request and its event", "µs", spent / (_EVENTS * waiters) * 1e6
+        yield f"{what}: CPU per request and event", "µs", spent / (_EVENTS * waiters) * 1e6
 
 
 async def _wait_and_put(target: Target, waiters: int) -> list[float]:
-    """How long each event took to reach everybody, in seconds."""
+    """Return the seconds that each event took to reach all watchers."""
     world = real_world("crowd", log_level="fatal", environment={})
     delays = []
     connections = [await world.net.connect("127.0.0.1", target.leader_port) for _ in range(waiters + 1)]
@@ -78,7 +78,7 @@ async def _everybody(connections: list[Connection], act: Callable[[Connection], 
 
 
 async def _ask(connection: Connection) -> None:
-    """Begin to wait; the head of the answer comes at once."""
+    """Start a long poll and wait for the response headers, which arrive immediately."""
     await connection.send_all(_WAIT)
     await _until(connection, _HEAD_END)
 
@@ -92,5 +92,5 @@ async def _until(connection: Connection, end: bytes) -> None:
     while not data.endswith(end):
         more = await connection.receive(65536)
         if not more:
-            raise TargetFailed("an answer ended before its event")
+            raise TargetFailed("a response ended before its event")
         data += more

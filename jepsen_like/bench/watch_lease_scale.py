@@ -1,9 +1,9 @@
-"""Many watchers and many leases on one member: how fast, how much memory, and what a restart costs.
+"""Benchmark of many watchers and many leases on one member: latency, memory and restart time.
 
-The watchers share a prefix and a connection, 200 to a stream. Each of a few puts, one after the other, is an
-event for every one of them; its time runs from the call until the last watcher has been told, and so contains
-the work of the client that counts. The server's own part is the CPU time of an event. The leases are granted
-by h2load, and live through a restart.
+The watchers share one prefix and one connection, with 200 per stream. Each of several sequential puts
+produces an event for every watcher. Its latency lasts until the last watcher receives the event, so it
+includes the client's work; the CPU time per event isolates the server's part. The leases are granted by
+h2load and survive a restart.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from .targets import Target
 
 __all__ = ["Figure", "lease_figures", "watcher_figures"]
 
-#: What was measured, its unit, and the number.
+#: A metric's name, unit and value.
 Figure: TypeAlias = tuple[str, str, float]
 
 _PREFIX = b"/crowd/"
@@ -40,10 +40,10 @@ _RESTART_SECONDS = 120.0
 def watcher_figures(
     name: str, watchers: int, folder: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
-    """So many watchers of one prefix on a fresh member.
+    """Measure a fresh member with ``watchers`` watchers on one prefix.
 
     Raises:
-        TargetFailed: the server died.
+        TargetFailed: The server died.
     """
     with Target(name, 1, folder) as target:
         progress(f"{name}: {watchers:,} watchers")
@@ -53,16 +53,16 @@ def watcher_figures(
         what = f"{watchers:,} watchers of one prefix"
         yield f"{what}: all created", "s", crowd.created_seconds
         yield f"{what}: memory", "MB", (crowd.memory - before) / 1e6
-        yield f"{what}: a put until the last has it, median", "ms", statistics.median(crowd.delays) * 1e3
-        yield f"{what}: CPU of an event", "µs", crowd.cpu_seconds / (_EVENTS * watchers) * 1e6
+        yield f"{what}: put to last delivery, median", "ms", statistics.median(crowd.delays) * 1e3
+        yield f"{what}: CPU per event", "µs", crowd.cpu_seconds / (_EVENTS * watchers) * 1e6
 
 
 class _Crowd:
-    """The watchers, and what was found out about them."""
+    """The watchers and their measurements."""
 
     def __init__(self, watchers: int) -> None:
         self._watchers = watchers
-        self._answers = 0  # messages so far
+        self._answers = 0  # messages received so far
         self._wanted = 0
         self._reached = trio.Event()
         self.created_seconds = self.cpu_seconds = 0.0
@@ -115,10 +115,10 @@ class _Crowd:
 
 
 def lease_figures(name: str, leases: int, folder: Path, progress: Callable[[str], None]) -> Iterator[Figure]:
-    """So many leases on a fresh member.
+    """Measure a fresh member with ``leases`` leases.
 
     Raises:
-        TargetFailed, LoadFailed: the server died, or a request failed.
+        TargetFailed, LoadFailed: The server died, or a request failed.
     """
     with Target(name, 1, folder) as target:
         progress(f"{name}: {leases:,} leases")

@@ -1,4 +1,4 @@
-"""``tercet campaign``: run many seeds, replay one, shrink one, say what was found."""
+"""``tercet campaign``: run many seeds, replay or shrink a run, and report the results."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ _TRUST = click.option(
     "--trust", "trusted", multiple=True, metavar="VALUE",
     help="Allow this command, Python file or endpoint of the plan; repeatable. Code runs as your user.",
 )  # fmt: skip
-_INTERRUPTED = 130  # as a shell says it
-_SHRINK_SECONDS = 240.0  # of real time, for one failure of real processes
+_INTERRUPTED = 130  # 128 + SIGINT, as in shells
+_SHRINK_SECONDS = 240.0  # wall-clock budget for shrinking one failure of real processes
 
 
 @click.group("campaign")
 def campaign() -> None:
-    """Many seeded runs of a whole cluster in a simulated world, each one checked.
+    """Run seeded fault-injection tests on a simulated cluster and check each run.
 
-    Begin with: tercet campaign run --seeds 1..20 --seconds 8. Or plant a bug and have it found: tercet
+    To start: tercet campaign run --seeds 1..20 --seconds 8. To plant a bug and see it detected: tercet
     campaign zoo --world explored --mutation vote-ignores-last-term.
     """
 
@@ -62,7 +62,7 @@ campaign.add_command(zoo)
 
 
 class _Order(msgspec.Struct, frozen=True):
-    """What ``campaign run`` was asked for; the fields are its options."""
+    """The options of ``campaign run``."""
 
     seeds: str | None
     nodes: str
@@ -86,10 +86,10 @@ class _Order(msgspec.Struct, frozen=True):
     as_json: bool
 
     def chosen(self) -> range:
-        """The seeds.
+        """Validate the options and return the seeds.
 
         Raises:
-            click.UsageError: they, or other options, are not what they must be.
+            click.UsageError: The seeds or another option are invalid.
         """
         _nodes(self.nodes)
         try:
@@ -99,7 +99,7 @@ class _Order(msgspec.Struct, frozen=True):
             if self.lines:
                 LineTracer()
             if self.on and (self.against or self.endpoints):
-                raise ValueError("--dask-scheduler: only simulated runs are carried out elsewhere")
+                raise ValueError("--dask-scheduler supports only simulated runs")
             if self.endpoints:
                 require_observable(next(self.plans(range(1))))
             elif self.against:
@@ -113,7 +113,7 @@ class _Order(msgspec.Struct, frozen=True):
             raise click.UsageError(str(error)) from error
 
     def plans(self, seeds: range) -> Iterator[Plan]:
-        """One run for each seed."""
+        """Yield one plan per seed."""
         sizes = _nodes(self.nodes)
         for seed in seeds:
             yield Plan(
@@ -130,25 +130,25 @@ class _Order(msgspec.Struct, frozen=True):
             )
 
     def steered(self, seeds: range) -> Iterable[Plan]:
-        """The same, pulled to where few runs have been, unless the user says what is to happen."""
+        """Return coverage-guided plans, or plain ones if the options fix the faults or use real processes."""
         if not self.steer or self.faults != "all" or self.against or self.endpoints:
             return self.plans(seeds)
         return GuidedSearch(self.plans(seeds), ("profile",) if self.workload else ())
 
     def new_folder(self, seeds: range) -> Path:
-        """Where what fails is kept, unless the user says: a folder that no campaign has had yet."""
+        """Return an unused default directory for failing runs."""
         program = Path(shlex.split(self.against)[0]).name if self.against else ""
         name = self.mutation or program or ("observed" if self.endpoints else "simulated")
         return unused(Path("runs", f"{name}-{seeds.start}-{seeds.stop - 1}"))
 
     def is_over(self, outcome: RunResult, spent: float) -> bool:
-        """This outcome is the last one wanted."""
+        """Return whether the campaign should stop after this result."""
         late = self.minutes is not None and spent > self.minutes * 60
         return late or (self.first and outcome.verdict == "invalid")
 
 
 def _require_workload(name: str) -> None:
-    """``ValueError`` when there is no such workload, or its file is not one."""
+    """Raise ``ValueError`` if the workload is unknown or its file is not a valid workload."""
     written_out(Plan(seed=0, profile=name, schedule=()))
     if name.endswith(".py"):
         load_workload(name)
@@ -160,58 +160,58 @@ def _nodes(text: str) -> list[int]:
     except ValueError:
         found = []
     if not found or not all(1 <= size <= NODES_MAX for size in found):
-        raise click.UsageError(f"--nodes: need sizes from 1 to {NODES_MAX} with commas, got {text!r}")
+        raise click.UsageError(f"--nodes: need comma-separated sizes from 1 to {NODES_MAX}, got {text!r}")
     return found
 
 
-@campaign.command("run", short_help="Run seeds, check each, shrink a failure.")
-@click.option("--seeds", metavar="N..M", help="Both ends included. Default: 100 seeds from a drawn one.")
-@click.option("--nodes", default="3,5", show_default=True, help="Cluster sizes, taken in turn.")
+@campaign.command("run", short_help="Run and check seeds, and shrink a failure.")
+@click.option("--seeds", metavar="N..M", help="Inclusive range. Default: 100 seeds from a random start.")
+@click.option("--nodes", default="3,5", show_default=True, help="Cluster sizes, used round-robin.")
 @click.option("--seconds", type=click.FloatRange(min=0.1), default=8.0, show_default=True,
-              help="How long faults happen: virtual time, or real with real processes.")  # fmt: skip
+              help="Duration of faults: virtual time, or wall time for real processes.")  # fmt: skip
 @click.option("--faults", default="all", show_default=True, callback=tell_faults,
               help="all, none, scenarios, scenarios:NAME, or kinds, families; '?' lists them.")  # fmt: skip
 @click.option("--workload", metavar="NAME|FILE.py",
-              help=f"{', '.join(PROFILES)}, or your own file. Default: drawn from each seed.")  # fmt: skip
+              help=f"{', '.join(PROFILES)}, or your own file. Default: chosen by the seed.")  # fmt: skip
 @click.option("--features", metavar="NAMES", default="",
-              help=f"Who else uses the cluster: {', '.join(FEATURES)}, all, none. Default: drawn.")  # fmt: skip
-@click.option("--mutation", default="", help="Plant a bug of the zoo, e.g. ack-before-fsync.")
+              help=f"Feature workloads: {', '.join(FEATURES)}, all, none. Default: random.")  # fmt: skip
+@click.option("--mutation", default="", help="Plant a known bug, e.g. ack-before-fsync.")
 @click.option("--against", metavar="COMMAND", default="",
-              help="Real processes instead: etcd, or any command line that takes its flags.")  # fmt: skip
+              help="Test real processes: etcd, or any command that accepts etcd's flags.")  # fmt: skip
 @click.option("--endpoints", metavar="HOST:PORT,...", default="",
-              help="Observe a cluster that somebody else runs; no key of theirs is touched.")  # fmt: skip
-@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Processes.")
+              help="Test an existing cluster. Its existing keys are not modified.")  # fmt: skip
+@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Worker processes.")
 @click.option("--dask-scheduler", "on", metavar="HOST:PORT", default="",
-              help="A Dask scheduler whose workers do it instead; pip install 'tercet[dask]'.")  # fmt: skip
+              help="Run on this Dask scheduler's workers; needs pip install 'tercet[dask]'.")  # fmt: skip
 @click.option(
     "--check-determinism",
     "twice",
     is_flag=True,
     help="Run each seed under two hash seeds and compare the digests.",
 )
-@click.option("--minutes", type=click.FloatRange(min=0.0), help="Stop after so much time.")
+@click.option("--minutes", type=click.FloatRange(min=0.0), help="Stop after this many minutes.")
 @click.option("--fail-fast", "first", is_flag=True, help="Stop at the first failure.")
 @click.option("--guided/--no-guided", "steer", default=True, show_default=True,
-              help="Pull half of the runs to where few have been; needs --faults all.")  # fmt: skip
+              help="Bias half of the runs toward rarely reached states. Needs --faults all.")  # fmt: skip
 @click.option("--coverage", "lines", is_flag=True,
-              help="Also say which lines of core and net never ran; takes three times as long.")  # fmt: skip
+              help="Report the lines of core and net that never ran. About 3 times slower.")  # fmt: skip
 @click.option("--ignore-progress", is_flag=True,
-              help="Look past progress notices of watches: old etcds err there.")  # fmt: skip
+              help="Do not check watch progress notifications (buggy in old etcd versions).")  # fmt: skip
 @click.option("--shrink", "shrink_first", type=click.IntRange(min=0), default=1, show_default=True,
-              help="Shrink so many of the failures, each of another cause.")  # fmt: skip
-@click.option("--folder", type=_FOLDER, help="Where failing runs are kept. [default: runs/NAME]")
-@click.option("--json", "as_json", is_flag=True, help="One object a line, the summary last.")
+              help="Number of failures to shrink, each with a different cause.")  # fmt: skip
+@click.option("--folder", type=_FOLDER, help="Directory for failing runs. [default: runs/NAME]")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line, the summary last.")
 def run(**options: Any) -> None:
-    """Run seeds. Exit code 0: all valid; 1: one failed; 2: unknown or not run.
+    """Run seeds. Exit code 0: all valid; 1: at least one failed; 2: unknown or not run.
 
-    A failing seed is run a second time and its digest compared before it is reported; its folder has the
-    history, the schedule, a trace and the command that replays it. Failures of one cause are told
-    together in the end, and the simplest is shrunk to a short schedule, which is kept beside it.
+    A failing seed is run again to confirm its digest before it is reported. Its directory contains the
+    history, the fault schedule, a trace and the replay command. The summary groups failures by cause. The
+    simplest failure is shrunk to a short schedule, which is saved next to it.
     """
     order = _Order(**options)
     seeds = order.chosen()
     folder = order.folder or order.new_folder(seeds)
-    click.echo(f"seeds {seeds.start}..{seeds.stop - 1}; runs that fail are kept in {folder}", err=True)
+    click.echo(f"seeds {seeds.start}..{seeds.stop - 1}; failing runs are saved in {folder}", err=True)
     bar, summary, failures, interrupted = Bar(len(seeds)), Summary(), list[RunResult](), False
     try:
         _carry_out(order, seeds, folder, summary, bar, failures)
@@ -234,13 +234,13 @@ def run(**options: Any) -> None:
 
 
 def _tell(order: _Order, folder: Path, summary: Summary, failures: list[RunResult], spent: float) -> None:
-    """What it came to, in words; before anything is shrunk, which may take minutes."""
+    """Print the summary. Called before shrinking, which may take minutes."""
     for line in (*summary_lines(summary), *cause_lines(failures, folder), *reach_lines(summary, folder)):
         click.echo(line)
     if order.lines:
         for line in write_unvisited(load_outcomes(folder), folder / "lines.txt"):
             click.echo(line)
-    click.echo(f"{spent:.1f} s, {summary.runs / max(spent, 1e-9):.2f} runs a second")
+    click.echo(f"{spent:.1f} s, {summary.runs / max(spent, 1e-9):.2f} runs/s")
 
 
 def _shrink_causes(order: _Order, folder: Path, failures: list[RunResult]) -> None:
@@ -256,7 +256,7 @@ def _shrink_causes(order: _Order, folder: Path, failures: list[RunResult]) -> No
 def _carry_out(
     order: _Order, seeds: range, folder: Path, summary: Summary, bar: Bar, failures: list[RunResult]
 ) -> None:
-    """Run the seeds, count and show their outcomes; those that are not valid go to ``failures``."""
+    """Run the seeds, count and print the results, and append those that are not valid to ``failures``."""
     if order.endpoints:
         outcomes = run_observing(_shown(order.plans(seeds), bar), folder)
     elif order.against:
@@ -298,16 +298,16 @@ def _carry_out(
 
 
 def _shown(plans: Iterable[Plan], bar: Bar) -> Iterator[Plan]:
-    """The plans, each shown when its run begins: on real processes that is long before its end."""
+    """Yield the plans and show each seed as its run starts, because real runs take a long time."""
     for plan in plans:
         bar.see((plan.seed,), 1)
         yield plan
 
 
 def _write_page(run_folder: Path, *, as_json: bool) -> bool:
-    """Write a kept run's ``report.html`` and say where it is; False when there is no run, or nobody can.
+    """Write a stored run's ``report.html`` and print its path. Return False if there is no run or no writer.
 
-    What writes it comes from above as the command's ``obj``: pages are no business of campaigns.
+    The writer is injected as the click context's ``obj``, because this layer does not import the reports.
     """
     write = click.get_current_context().obj
     if write is None or not (run_folder / "outcome.json").exists():
@@ -322,9 +322,9 @@ def _drawn_seeds() -> range:
     return range(start, start + 100)
 
 
-@campaign.command("replay", short_help="Do a kept run again, compare the digest.")
+@campaign.command("replay", short_help="Replay a stored run and compare the digest.")
 @click.argument("run_folder", type=_FOLDER, metavar="RUN")
-@click.option("--trace", type=OutputFile(), help="Write a trace of all members here.")
+@click.option("--trace", type=OutputFile(), help="Write a trace of all members to this file.")
 @_TRUST
 @click.option("--json", "as_json", is_flag=True)
 def replay(run_folder: Path, trace: Path | None, trusted: tuple[str, ...], as_json: bool) -> None:
@@ -336,7 +336,7 @@ def replay(run_folder: Path, trace: Path | None, trusted: tuple[str, ...], as_js
     plan = _load(run_folder, trusted)
     if plan.is_real:
         if trace is not None:
-            raise click.UsageError("--trace: only simulated members write one")
+            raise click.UsageError("--trace is supported only for simulated runs")
         try:
             sys.exit(EXIT_CODES[_replay_for_real(plan, run_folder, as_json)])
         except (NeverStarted, ValueError) as error:
@@ -355,14 +355,14 @@ def replay(run_folder: Path, trace: Path | None, trusted: tuple[str, ...], as_js
 
 
 def _replay_for_real(plan: Plan, run_folder: Path, as_json: bool) -> str:
-    """Give real processes the same faults until they fail again, or often enough; the last verdict.
+    """Repeat the faults on real processes until a run fails or the tries run out. Return the last verdict.
 
-    A failure is kept beside the first one.
+    A new failure is saved next to the original.
     """
     folder = unused(_folder_of(run_folder) / "again")
     click.echo(
-        f"the same faults again, for {plan.seconds:g} s, until it fails but {TRIES} times at most; "
-        f"a failure is kept in {folder}", err=True,
+        f"repeating the faults ({plan.seconds:g} s per run) until a run fails, at most {TRIES} times; a "
+        f"failure is saved in {folder}", err=True,
     )  # fmt: skip
     for outcome in (run_observing if plan.endpoints else run_against)([plan] * TRIES, folder):
         if outcome.verdict != "valid":
@@ -371,7 +371,7 @@ def _replay_for_real(plan: Plan, run_folder: Path, as_json: bool) -> str:
     if as_json:
         echo_json(outcome)
     elif outcome.verdict == "valid":
-        click.echo(f"valid: nothing went wrong in {TRIES} runs; what failed may need luck: try again")
+        click.echo(f"valid: no failure in {TRIES} runs; the failure may depend on timing, so try again")
     else:
         show_failure(outcome, folder)
         _write_page(folder / f"seed-{plan.seed}", as_json=as_json)
@@ -379,7 +379,7 @@ def _replay_for_real(plan: Plan, run_folder: Path, as_json: bool) -> str:
 
 
 def _folder_of(run: Path) -> Path:
-    """The folder of a kept run, of which the plan.json may have been named."""
+    """Return the directory of a stored run, given that directory or its plan.json."""
     return run if run.is_dir() else run.parent
 
 
@@ -387,10 +387,10 @@ def _agreement(run_folder: Path, outcome: RunResult) -> str:
     try:
         before = msgspec.json.decode((run_folder / "outcome.json").read_bytes(), type=RunResult)
     except (OSError, msgspec.MsgspecError):
-        return "nothing to compare with"
+        return "no original digest to compare with"
     if before.digest == outcome.digest:
-        return "the same digest as the first time"
-    return f"ANOTHER DIGEST than the first time, which was {before.digest}"
+        return "digest matches the original run"
+    return f"DIGEST MISMATCH: the original run had {before.digest}"
 
 
 def _load(folder: Path, trusted: tuple[str, ...]) -> Plan:
@@ -406,14 +406,16 @@ def _load(folder: Path, trusted: tuple[str, ...]) -> Plan:
     return plan
 
 
-@campaign.command("shrink", short_help="Make a failing schedule short.")
+@campaign.command("shrink", short_help="Minimize a failing fault schedule.")
 @click.argument("run_folder", type=_FOLDER, metavar="RUN")
-@click.option("--runs", type=click.IntRange(min=1), default=200, show_default=True, help="Runs to spend.")
-@click.option("--folder", type=_FOLDER, help="Where the shrunk run is kept. [default: RUN/shrunk]")
+@click.option(
+    "--runs", type=click.IntRange(min=1), default=200, show_default=True, help="Maximum number of runs."
+)
+@click.option("--folder", type=_FOLDER, help="Directory for the shrunk run. [default: RUN/shrunk]")
 @_TRUST
 @click.option("--json", "as_json", is_flag=True)
 def shrink(run_folder: Path, runs: int, folder: Path | None, trusted: tuple[str, ...], as_json: bool) -> None:
-    """Make a failing run's schedule as short as can be, and keep the short run."""
+    """Minimize the fault schedule of a failing run and save the shrunk run."""
     plan, run_folder = _load(run_folder, trusted), _folder_of(run_folder)
     target = folder or run_folder / "shrunk"
     try:
@@ -423,7 +425,7 @@ def shrink(run_folder: Path, runs: int, folder: Path | None, trusted: tuple[str,
             # outcome.json has its own copy of the plan, which was not checked
             found = msgspec.structs.replace(load_run(run_folder).outcome, plan=plan)
             if not can_shrink(found):
-                raise ValueError(f"{run_folder} has no failure that fewer faults could show")
+                raise ValueError(f"{run_folder} has no failure that can be shrunk")
             sys.exit(EXIT_CODES[_shrink_processes(target, found, as_json)])
         outcome = _shrink_into(target, plan, runs, as_json)
     except ValueError as error:
@@ -432,7 +434,7 @@ def shrink(run_folder: Path, runs: int, folder: Path | None, trusted: tuple[str,
 
 
 def _shrink_into(target: Path, plan: Plan, runs: int, as_json: bool) -> RunResult:
-    """Shrink a failing plan, keep and print the short run; ``ValueError`` when it does not fail."""
+    """Shrink a failing plan, then save and print the result. Raise ``ValueError`` if the plan passes."""
     shrunk, _ = shrink_run(plan, runs=runs, progress=_tell_smaller)
     parts: list[bytes] = []
     outcome, record = run_plan(shrunk.plan, parts.append)
@@ -450,14 +452,14 @@ def _shrink_into(target: Path, plan: Plan, runs: int, as_json: bool) -> RunResul
 
 
 def _shrink_processes(target: Path, found: RunResult, as_json: bool) -> Status:
-    """Shrink a run of real processes for some minutes; keep and print the short run. Its verdict."""
+    """Shrink a run of real processes within a time budget, save and print it, and return its verdict."""
     click.echo(
-        f"looking for fewer of the {len(found.plan.schedule or ())} faults that fail, too, for at most "
-        f"{_SHRINK_SECONDS / 60:g} minutes; Ctrl-C ends that, --shrink 0 leaves it out", err=True,
+        f"shrinking {len(found.plan.schedule or ())} faults for at most {_SHRINK_SECONDS / 60:g} minutes; "
+        "press Ctrl-C to stop, or pass --shrink 0 to skip this step", err=True,
     )  # fmt: skip
     short = shrink_for_real(found.plan, found, target, seconds=_SHRINK_SECONDS, tell=_tell_tried)
     if short is None:
-        click.echo("no run failed like that again: nothing was shrunk", err=True)
+        click.echo("the failure did not reproduce: nothing was shrunk", err=True)
         return "unknown"
     if as_json:
         echo_json(short.outcome)
@@ -477,11 +479,11 @@ def _tell_smaller(plan: Plan) -> None:
         click.echo(f"shrinking: {len(plan.schedule or ())} faults in {plan.seconds:g} s", err=True)
 
 
-@campaign.command("report", short_help="A kept run as a page, or what a campaign came to.")
+@campaign.command("report", short_help="Write a run's HTML report, or summarize a campaign.")
 @click.argument("folder", type=_FOLDER, metavar="RUN|CAMPAIGN")
 @click.option("--json", "as_json", is_flag=True)
 def report(folder: Path, as_json: bool) -> None:
-    """Write a kept run's report.html anew; of a campaign, say what it came to and how each failure arose."""
+    """Regenerate a stored run's report.html, or print a campaign's summary and each failure's schedule."""
     try:
         if _write_page(folder, as_json=as_json):
             return
@@ -506,11 +508,11 @@ def report(folder: Path, as_json: bool) -> None:
     sys.exit(EXIT_CODES[summary.verdict])
 
 
-@campaign.command("list", short_help="The campaigns kept in a folder.")
+@campaign.command("list", short_help="List the campaigns in a directory.")
 @click.argument("folder", type=_FOLDER, default=Path("runs"), metavar="[FOLDER]")
 @click.option("--json", "as_json", is_flag=True)
 def list_(folder: Path, as_json: bool) -> None:
-    """The campaigns kept in a folder."""
+    """List the campaigns stored in a directory."""
     found = sorted(path.parent for path in folder.glob("*/campaign.jsonl"))
     for path in found:
         summary = Summary()

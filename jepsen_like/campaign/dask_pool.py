@@ -1,9 +1,8 @@
-"""Plans carried out on other machines, by the workers of a Dask cluster.
+"""Run plans on the workers of a Dask cluster.
 
-Each worker hands its jobs to processes of its own (``pool.Process``), as this machine does: a simulated
-world wants a process for itself, with a known hash seed. One task is one run, so a lost worker costs the runs
-that it had begun; Dask gives them to others. Nothing is written there: what is to be kept comes home with the
-outcome.
+Each worker passes its jobs to subprocesses (``pool.Process``), as the local pool does, because a simulation
+needs a dedicated process with a known hash seed. One task is one run, so losing a worker loses only its
+in-flight runs, which Dask reschedules. Workers store nothing: files to save are returned with the result.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ if TYPE_CHECKING:
 
 __all__ = ["DaskPool"]
 
-_PATIENCE_SECONDS: Final = 30.0  # for the scheduler
-_NO_WORKER_SECONDS: Final = 300.0  # then a campaign ends
+_PATIENCE_SECONDS: Final = 30.0  # for connecting to the scheduler
+_NO_WORKER_SECONDS: Final = 300.0  # the campaign ends after this long without workers
 
 
 def _task() -> Callable[[bytes, int], tuple[str, bytes | str]]:
-    """What a worker is sent: who does the job, and a ``JobResult``, or why not.
+    """Return the task function, which returns the worker's address and a ``JobResult`` or an error text.
 
-    A local function, since only these travel as code. A name that a worker cannot import, because it has no
-    Tercet or another one, would end the worker.
+    It is a local function because only those are pickled by value. A reference that the worker cannot import
+    (Tercet is missing or has another version) would kill the worker.
     """
 
     def there(question: bytes, hash_seed: int) -> tuple[str, bytes | str]:
@@ -44,19 +43,19 @@ def _task() -> Callable[[bytes, int], tuple[str, bytes | str]]:
         try:
             from tercet.jepsen_like.campaign.pool import serve
         except ImportError as error:
-            return name, f"has no Tercet that can do this ({error}): install the same as here"
+            return name, f"has no compatible Tercet ({error}): install the version that this host uses"
         return name, serve(question, hash_seed)
 
     return there
 
 
 class DaskPool:
-    """All workers of the cluster whose scheduler is at ``address``.
+    """A pool of all workers of the Dask scheduler at ``address``.
 
-    ``tell`` gets a sentence for each worker that cannot be used.
+    ``tell`` is called with a message for each unusable worker.
 
     Raises:
-        NoWorkers: ``distributed`` is not installed, or nobody answers there.
+        NoWorkers: ``distributed`` is not installed, or the scheduler is unreachable.
     """
 
     def __init__(self, address: str, hash_seed: int = 0, tell: Callable[[str], None] = print) -> None:
@@ -67,11 +66,11 @@ class DaskPool:
         try:
             self._client = distributed.Client(address, timeout=_PATIENCE_SECONDS, set_as_default=False)
         except (OSError, ValueError) as error:
-            raise NoWorkers(f"no Dask scheduler answers at {address}: {error}") from error
+            raise NoWorkers(f"cannot reach a Dask scheduler at {address}: {error}") from error
         self._address, self._hash_seed, self._tell = address, hash_seed, tell
         self._under_way: set[distributed.Future[tuple[str, bytes | str]]] = set()
-        self._refused: set[str] = set()  # workers that cannot do it
-        self._seen = time.monotonic()  # when there was a worker
+        self._refused: set[str] = set()  # unusable workers
+        self._seen = time.monotonic()  # last time that a usable worker existed
 
     def __enter__(self) -> DaskPool:
         return self
@@ -84,10 +83,10 @@ class DaskPool:
 
     @property
     def places(self) -> int:
-        """Jobs that are done at the same time, now.
+        """The number of jobs that can currently run concurrently.
 
         Raises:
-            NoWorkers: there has been no worker for minutes, or none that can be used.
+            NoWorkers: There has been no worker for minutes, or all workers are unusable.
         """
         workers = self._client.nthreads()
         usable = {worker: threads for worker, threads in workers.items() if worker not in self._refused}
@@ -100,7 +99,7 @@ class DaskPool:
         return sum(usable.values())
 
     def submit(self, job: Job) -> Future[JobResult]:
-        """Have some worker do a job."""
+        """Submit a job to any worker."""
         answer = Future[JobResult]()
         own = Path(job.plan.profile)
         text = own.read_text(encoding="utf-8") if own.suffix == ".py" else None
@@ -117,15 +116,15 @@ class DaskPool:
             self._hash_seed,
             pure=False,  # a seed may be run twice
             workers=usable or None,
-            allow_other_workers=bool(usable),  # when those have gone and others come
+            allow_other_workers=bool(usable),  # in case those workers are replaced
         )
-        self._under_way.add(task)  # Dask forgets what nobody holds
+        self._under_way.add(task)  # Dask drops tasks that have no reference
         task.add_done_callback(partial(self._arrived, job, answer))
 
     def _arrived(
         self, job: Job, answer: Future[JobResult], task: distributed.Future[tuple[str, bytes | str]]
     ) -> None:
-        """In a thread of the client's: hand on what came of a job, or give it to another worker."""
+        """Deliver a job's result, or resubmit the job to another worker. Runs in a Dask client thread."""
         from distributed import KilledWorker
 
         self._under_way.discard(task)
@@ -149,4 +148,4 @@ class DaskPool:
     def _refuse(self, worker: str, reason: str) -> None:
         if worker not in self._refused:
             self._refused.add(worker)
-            self._tell(f"{worker} is left out: it {reason}")
+            self._tell(f"excluding {worker}: it {reason}")

@@ -1,4 +1,4 @@
-"""Failures of one cause as one: the same check, and a reason that is the same but for names and numbers."""
+"""Group failures by cause: the same checker, and the same reason after masking names and numbers."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from .plan import RunResult
 
 __all__ = ["Cause", "causes_of", "shape_of"]
 
-#: What differs between two runs with one bug, and what stands for it; in this order.
+#: (pattern, placeholder) for the parts that differ between runs with the same bug; applied in order.
 _BLANKS: Final = (
     (re.compile(r": .*, should be .*"), ": …, should be …"),
     (re.compile(r"'(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\""), "'…'"),
-    (re.compile(r"\b(?=[0-9a-f]*\d)[0-9a-f]{6,}\b"), "…"),  # hashes and identities
+    (re.compile(r"\b(?=[0-9a-f]*\d)[0-9a-f]{6,}\b"), "…"),  # hashes and IDs
     (re.compile(r"\b(?:n|c|op)\d+\b"), "…"),  # hosts
     (re.compile(r"\d+(?:\.\d+)?"), "…"),
-    (re.compile(r"([^,:;(\[{]*…[^,;]*?)(?:, (?:and )?\1)+"), r"\1"),  # lists, however long
+    (re.compile(r"([^,:;(\[{]*…[^,;]*?)(?:, (?:and )?\1)+"), r"\1"),  # lists of any length
 )
 
 
 class Cause(msgspec.Struct, frozen=True):
-    """Failed runs that are alike."""
+    """A group of failed runs with the same cause."""
 
     checker: str
-    shape: str  # their reason, with … for what differs
-    example: RunResult  # the one that is read most easily: few faults, then few operations
+    shape: str  # the reason, with … for the parts that differ
+    example: RunResult  # the simplest run: fewest faults, then fewest operations
     seeds: tuple[int, ...]
 
 
 def shape_of(reason: str) -> str:
-    """A reason without what one run calls its own. What else was noticed, behind a semicolon, is left out."""
-    lines = reason.strip().splitlines()  # of a traceback the last one tells
+    """Return the reason with run-specific values masked and secondary problems (after "; ") removed."""
+    lines = reason.strip().splitlines()  # the last line of a traceback names the error
     shape = lines[-1].partition("; ")[0] if lines else ""
     for pattern, blank in _BLANKS:
         shape = pattern.sub(blank, shape)
@@ -42,7 +42,7 @@ def shape_of(reason: str) -> str:
 
 
 def causes_of(outcomes: Iterable[RunResult]) -> list[Cause]:
-    """What made runs fail, the most frequent first; valid ones are passed over."""
+    """Return the causes of the failed runs, most frequent first."""
     found: dict[tuple[str, str], list[RunResult]] = {}
     for outcome in outcomes:
         if outcome.verdict != "valid":
@@ -55,5 +55,5 @@ def causes_of(outcomes: Iterable[RunResult]) -> list[Cause]:
 
 
 def _effort(outcome: RunResult) -> tuple[int, int]:
-    """What it takes to read a run."""
+    """Return a sort key that puts the simplest run first."""
     return len(outcome.plan.schedule or ()), outcome.operations

@@ -1,4 +1,4 @@
-"""What a failure means, in words for somebody who has never heard of the check that found it."""
+"""Explain a failure to a reader who does not know the checker that found it."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ __all__ = ["meaning_of"]
 
 
 def meaning_of(verdict: str, checker: str, reason: str) -> tuple[str, str]:
-    """A headline, and what had been promised."""
+    """Return a headline and a description of the guarantee that was checked."""
     if verdict == "valid":
-        return "Nothing went wrong", "Every answer, every watch and every member was as promised."
+        return "No anomalies found", "All responses, watches and members passed every check."
     if verdict == "unknown":
-        return "Nobody can tell whether this run was right", "The check stopped at its limits."
+        return "Inconclusive result", "The checker reached its limits."
     usual = "features" if checker in FEATURES else "linearizable"
-    headline, promise, *others = _meanings().get(checker) or _meanings()[usual]
+    key = next((start for start in _meanings() if " " in start and reason.startswith(start)), checker)
+    headline, promise, *others = _meanings().get(key) or _meanings()[usual]
     words = next((line for line in others if line.partition(":")[0].lower() in reason), "")
     return headline, f"{promise} {words}".strip()
 

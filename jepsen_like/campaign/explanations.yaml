@@ -1,56 +1,96 @@
-# What each check looks after, for somebody who has never heard of it: a headline, what was promised, and words that
-# a reason may use.
-etcd:
-  - The clients were told things that contradict each other
-  - The store promises that all calls happened one after the other, in an order that fits every answer and the clock. For the calls below there is no such order.
-linearizable:
-  - The clients were told things that contradict each other
-  - The store promises that all calls happened one after the other, in an order that fits every answer and the clock. For the calls below there is no such order.
+# Explanations for readers who do not know the checkers. A key is the name of a checker or feature workload, or
+# (if it contains a space) the beginning of a failure reason, which takes precedence. Each entry has a headline, the
+# guarantee that was checked, and optional definitions of terms that a reason may contain.
+etcd: &linearizability
+  - Linearizability violated
+  - Every operation must appear to take effect atomically between its invocation and its response. No such order exists for these operations.
+linearizable: *linearizability
 v2:
-  - The clients of API 2 were told things that contradict each other
-  - Every answer carries the index of a change. In the order of these indexes, the answers below cannot all be right.
+  - Linearizability violated in the v2 API
+  - Every response carries the index of a change. In index order, these responses cannot all be correct.
 own:
-  - The workload found something wrong
-  - Its file says what must hold, whatever fails in the cluster.
+  - Workload invariant violated
+  - The workload file defines what must hold under any fault.
 watch:
-  - A watch was told something wrong
-  - Who watches a key is promised every change of it, once, complete and in order.
+  - Watch guarantee violated
+  - A watch must deliver every change in its range exactly once, complete and in order.
   - "Bookmarkable: a progress notification comes after every event up to its revision and never moves backward, so a client can resume from it."
-  - "Resumable: a watch that begins at a past revision is told everything from there on."
-  - "Reliable: nothing between the first and the last thing told is missing."
-  - "Atomic: what one revision changed is told at once."
-  - "Unique: nothing is told twice."
-  - "Ordered: revisions never go back."
+  - "Resumable: a watch that starts at an older revision delivers every event from that revision on."
+  - "Reliable: no event between the first and the last delivered one is missing."
+  - "Atomic: all events of one revision are delivered together."
+  - "Unique: no event is delivered twice."
+  - "Ordered: revisions never decrease."
 lease:
-  - A lease did not live as long as promised
-  - Keys bound to a lease stay while its client renews it, and vanish soon after it stops.
+  - Lease expired too early or too late
+  - Keys attached to a lease must exist while the client renews it, and must be deleted soon after it stops.
 invariants:
-  - A rule of Raft was broken inside the cluster
-  - The members keep one log by rules that must hold at every step, whatever fails. When one is broken, data can be lost, even if no client has noticed yet.
+  - Raft invariant violated
+  - Raft's invariants must hold at every step, under any fault. A violation can lose data, even if no client has observed it yet.
 promises:
-  - A member promised what was not on its disk
-  - What a member says of its vote and its log must be durable before others hear it, or a power cut makes it untrue. No client need have noticed yet.
+  - Durability violated
+  - A member must persist its vote and its log entries before it reports them to others, or a power cut can undo them. Clients may not have observed the violation yet.
 hashes:
-  - Members say that their data differ
-  - At one revision every member must have the same hash over all its keys.
+  - Hash mismatch between members
+  - At the same revision, all members must have the same hash of their keys.
 refusals:
-  - A call was refused that should have been done, or the other way round
-  - Members refuse calls for reasons that others can check, such as a quota, and must stick to them.
-features:
-  - One of those who use the cluster was told something wrong
-  - Each of them knows what it has done, and so what every answer must be.
+  - Request wrongly rejected or accepted
+  - An error such as "compacted" or "future revision" must match the state of the store, and so must a success.
 crash:
-  - A program stopped by itself
-  - Members stand every fault of this run. One ended with an error instead.
+  - Unexpected crash
+  - Members must tolerate every fault in this run, but a process exited with an error.
 members:
-  - The members ended with different data
-  - After all faults had stopped, every member must hold the same data, in memory and on its disk.
+  - Replicas diverged
+  - After all faults have healed, every member must hold the same data, in memory and on disk.
 liveness:
-  - The cluster did not recover
-  - When all faults have stopped, every member must serve again within half a minute.
+  - Liveness violated
+  - After all faults have healed, every member must serve requests again within 30 s.
 determinism:
-  - The same run ended in two ways
-  - A run depends on its plan alone; carried out twice it must be the same to the last bit.
+  - Determinism violated
+  - A run depends only on its plan, so two runs of the same plan must be identical.
 harness:
-  - The test itself failed
-  - This says nothing about the store.
+  - Test harness error
+  - This is a failure of the test, not of the store.
+
+# Feature workloads. `features` is the default for those without an entry.
+features:
+  - Response contradicts the workload's model
+  - Each feature workload keeps a model of its own operations, which predicts every response.
+lock:
+  - Lock or election guarantee violated
+  - Fencing tokens must increase, only the current holder may write, and a waiter must eventually acquire a free lock.
+leases:
+  - Lease guarantee violated
+  - A lease must have exactly the keys that were attached to it, and must expire neither early nor late.
+ttls:
+  - TTL guarantee violated
+  - A v2 key must live as long as its most recent TTL, and must expire soon after that.
+watchers:
+  - Watch guarantee violated
+  - A watch must deliver every change in its range exactly once, complete and in order.
+permissions:
+  - Authorization violated
+  - A request must be allowed exactly if the user's roles cover it, and a revocation must take effect immediately.
+tokens: &tokens
+  - Token guarantee violated
+  - An expired token must be rejected, and a client must renew its token transparently.
+signed-tokens: *tokens
+auto-compaction:
+  - Retention guarantee violated
+  - Revisions within the retention period must stay readable, and older ones must eventually be compacted.
+monotonic-reads:
+  - Monotonic reads violated
+  - A member must never return a revision below one that it returned before, even after a restart.
+queues:
+  - Queue, barrier or registry guarantee violated
+  - Every job must be delivered, a barrier must release the right number of parties, and a registry must list exactly its live instances.
+
+# Reasons.
+mutual exclusion violated:
+  - Mutual exclusion violated
+  - A lock or an election may have only one holder at a time, and a semaphore no more than its size.
+stale read:
+  - Stale read
+  - Once one member has acknowledged a revision, a linearizable read on any member must return that revision or a later one.
+no iteration completed:
+  - Liveness violated
+  - After all faults have healed, every workload must be able to complete an iteration.

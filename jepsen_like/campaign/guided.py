@@ -1,12 +1,12 @@
-"""Draws that are pulled towards where a campaign has hardly been.
+"""Coverage-guided plan generation: bias runs toward states that the campaign has rarely reached.
 
-Half of the runs are drawn from their seeds alone. The others take what a run was made of that came by a rare
-landmark (``sim.checkers.coverage_marks.LANDMARKS``): its workload, what was small in it, its faults with
-other times and some more; and they cut the power at named points where nobody has fallen yet. What comes of
-it is written out in the plan, which alone replays the run.
+Half of the runs depend only on their seeds. The others mutate a run that hit a rare coverage mark
+(``sim.checkers.coverage_marks.LANDMARKS``): they reuse its workload and knobs, shift its faults in time, add
+more faults, and cut the power at failpoints where few members have crashed so far. The result is written into
+the plan, so the plan alone replays the run.
 
-Runs go in generations. What one learns from is all that was done before the last generation, whatever
-finished first; so a campaign is a function of its plans, in however many processes.
+Runs are grouped in generations. A generation learns from all generations before the previous one, regardless
+of completion order. A campaign is therefore deterministic for any number of processes.
 """
 
 from __future__ import annotations
@@ -28,37 +28,37 @@ from .plan import Plan, RunResult, written_out
 
 __all__ = ["GENERATION", "GuidedSearch"]
 
-#: Runs that learn from the same earlier ones.
+#: Number of runs that learn from the same earlier runs.
 GENERATION: Final = 16
-_SHARE: Final = 0.5  # of the runs that are steered
-_EXAMPLES: Final = 4  # runs remembered for each landmark
+_SHARE: Final = 0.5  # fraction of runs that are guided
+_EXAMPLES: Final = 4  # runs remembered per coverage mark
 _SHIFT_MS: Final = 700
-#: What only a member that starts comes by.
+#: Failpoints that only a starting member reaches.
 _AT_START: Final = ("start.", "wal.recover.")
 
 
 class GuidedSearch:
-    """The plans of a campaign, some of them changed by what the earlier ones came to.
+    """An iterator over a campaign's plans that mutates some of them based on earlier results.
 
-    ``chosen`` names fields that the user has decided, and that stay as they are.
+    ``chosen`` names the plan fields that the user set; they are never changed.
     """
 
     def __init__(self, plans: Iterable[Plan], chosen: Iterable[str] = ()) -> None:
         self._plans = iter(plans)
         self._chosen = frozenset(chosen)
-        self._number = 0  # of the next plan
-        self._outcomes: dict[int, RunResult] = {}  # not learnt from yet
-        self._learnt = 0  # generations
-        self._runs: dict[str, int] = {}  # that came by a landmark, or fell at a point
+        self._number = 0  # index of the next plan
+        self._outcomes: dict[int, RunResult] = {}  # results that are not processed yet
+        self._learnt = 0  # number of processed generations
+        self._runs: dict[str, int] = {}  # number of runs per coverage mark or fired fault
         self._examples: dict[str, deque[Plan]] = {}
 
     def done(self, number: int, outcome: RunResult) -> None:
-        """The plan of that number, counted from 0, was carried out."""
+        """Record the result of the plan with this zero-based index."""
         self._outcomes[number] = outcome
 
     @property
     def waits(self) -> bool:
-        """The next plan depends on a run that is not done."""
+        """Whether the next plan depends on an unfinished run."""
         needed = range(self._learnt * GENERATION, (self._number // GENERATION - 1) * GENERATION)
         return any(number not in self._outcomes for number in needed)
 
@@ -66,7 +66,7 @@ class GuidedSearch:
         return self
 
     def __next__(self) -> Plan:
-        """The next plan; to be asked when it does not wait."""
+        """Return the next plan. Call only while ``waits`` is false."""
         plan = next(self._plans)
         while self._learnt < self._number // GENERATION - 1:
             for number in range(self._learnt * GENERATION, (self._learnt + 1) * GENERATION):
@@ -82,7 +82,9 @@ class GuidedSearch:
             self._examples.setdefault(name, deque(maxlen=_EXAMPLES)).append(outcome.plan)
 
     def _steered(self, plan: Plan, rng: random.Random) -> Plan:
-        """A plan like one that came by something rare, with a crash where nobody has fallen yet."""
+        """Return a mutation of a plan that hit a rare mark, possibly with a crash at a rarely used
+        failpoint.
+        """
         plan = written_out(plan)
         landmark = _rare(self._runs, rng)
         example = rng.choice(self._examples[landmark])
@@ -105,13 +107,13 @@ class GuidedSearch:
 
 
 def _rare(counts: dict[str, int], rng: random.Random) -> str:
-    """One of the names, the rarer the likelier."""
+    """Pick a name at random, favoring low counts."""
     names = sorted(counts)
     return rng.choices(names, [1 / (1 + counts[name]) ** 2 for name in names])[0]
 
 
 def _shifted(schedule: Schedule, plan: Plan, rng: random.Random) -> Iterator[Fault]:
-    """Most of the faults, at other times."""
+    """Yield most of the faults, shifted in time."""
     end = int(plan.seconds * 1000) - 1
     for fault in schedule:
         at = min(max(0, fault.at + rng.randint(-_SHIFT_MS, _SHIFT_MS)), end)
@@ -120,7 +122,7 @@ def _shifted(schedule: Schedule, plan: Plan, rng: random.Random) -> Iterator[Fau
 
 
 def _fall(point: str, nodes: tuple[str, ...], plan: Plan, rng: random.Random) -> Iterator[Fault]:
-    """Somebody loses power at a point, after a restart if only that leads there."""
+    """Yield a power cut at a failpoint, preceded by a restart if only startup reaches that failpoint."""
     at = rng.randrange(int(plan.seconds * 600) + 1)
     target = (rng.choice((*nodes, LEADER)),)
     if point.startswith(_AT_START):

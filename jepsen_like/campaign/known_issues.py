@@ -1,4 +1,4 @@
-"""Faults of published servers that every campaign on them finds, so that nobody takes them for news."""
+"""Known bugs in released etcd versions, so that a campaign does not report them as new findings."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ _Version = tuple[int, int, int]
 
 
 class KnownFault(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that some versions of etcd do wrong."""
+    """A bug in certain etcd versions."""
 
     checker: str
-    words: str  # in the reason
-    series: tuple[tuple[_Version, _Version], ...]  # from the first one on, until the second
-    about: str  # where to read more
-    remedy: str = ""  # how to see what else there is
+    words: str  # substring of the failure reason
+    series: tuple[tuple[_Version, _Version], ...]  # affected version ranges: (first affected, first fixed)
+    about: str  # URL of the issue
+    remedy: str = ""  # how to skip this bug and look for others
 
 
 KNOWN: Final = (
     KnownFault(
-        checker="watch", words="a progress notice said",
+        checker="watch", words="after a progress notification",
         series=(((3, 4, 0), (3, 4, 25)), ((3, 5, 0), (3, 5, 8))),
         about="https://github.com/etcd-io/etcd/issues/15220",
-        remedy="--ignore-progress looks past it",
+        remedy="--ignore-progress skips this check",
     ),
     KnownFault(
         checker="watch", words="progress regressed to",
         series=(((3, 4, 0), (3, 4, 38)), ((3, 5, 0), (3, 5, 22)), ((3, 6, 0), (3, 6, 2))),
         about="https://github.com/etcd-io/etcd/issues/20221",
-        remedy="--ignore-progress looks past it",
+        remedy="--ignore-progress skips this check",
     ),
-    KnownFault(  # once that revision is compacted
-        checker="watch", words=", its first, is missing",
+    KnownFault(  # occurs after that revision is compacted
+        checker="watch", words=", its start revision, is missing",
         series=(((3, 4, 0), (3, 4, 34)), ((3, 5, 0), (3, 5, 16))),
         about="https://github.com/etcd-io/etcd/issues/18089",
     ),
@@ -50,7 +50,7 @@ KNOWN: Final = (
 
 
 def known_fault(outcome: RunResult) -> str:
-    """A sentence when the server's version is known for what was found; "" when it may be news."""
+    """Return a note if the failure is a known bug of the server's version, otherwise ""."""
     version = tuple(int(number) for number in re.findall(r"\d+", outcome.version)[:3])
     for one in KNOWN:
         if one.checker == outcome.checker and one.words in outcome.reason:
@@ -58,5 +58,5 @@ def known_fault(outcome: RunResult) -> str:
                 if since <= version < repaired:
                     good = ".".join(map(str, repaired))
                     remedy = f"; {one.remedy}" if one.remedy else ""
-                    return f"etcd is known for this before {good}: {one.about}{remedy}"
+                    return f"known etcd bug, fixed in {good}: {one.about}{remedy}"
     return ""

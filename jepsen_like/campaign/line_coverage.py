@@ -1,8 +1,8 @@
-"""Which lines of ``core`` and ``net`` no run of a campaign has executed.
+"""Report the lines of ``core`` and ``net`` that no run of a campaign executed.
 
-coverage.py's tracer follows every run of a worker; each outcome carries the lines that were new to that
-worker. What is told at the end are lines inside functions: the others run when a module is loaded. Folders
-that no simulated member uses are left out (``OUTSIDE``).
+Each worker traces its runs with coverage.py, and each result carries the lines that were new to that worker.
+The report covers only lines inside functions, because the others run at import. It omits directories that
+simulated members do not use (``OUTSIDE``).
 """
 
 from __future__ import annotations
@@ -24,29 +24,27 @@ OUTSIDE: Final = (
     "core/etcd/", "core/wire/proto/", "net/cli/ctl/", "net/cli/server/", "net/cli/cluster/", "net/process.py",
     "net/proxies/", "net/real/", "net/tls/",
 )  # fmt: skip
-_SHOWN: Final = 15  # files of the short table
-_OPTIMIZED: Final = 1  # of ``co_flags``: a function, not a class or a module
+_SHOWN: Final = 15  # files in the summary table
+_OPTIMIZED: Final = 1  # ``co_flags`` bit that is set for functions, not for classes or modules
 
 
 def _root() -> Path:
-    """The folder that ``core`` and ``net`` are really in."""
+    """Return the directory that contains ``core`` and ``net``, with symbolic links resolved."""
     return (Path(tercet.__file__).parent / "core").resolve().parent
 
 
 class LineTracer:
-    """Follows what runs inside ``with``, as often as it is entered; there may be one in a process.
+    """A reusable context manager that records executed lines. Use at most one per process.
 
     Raises:
-        ValueError: coverage.py is missing.
+        ValueError: coverage.py is not installed.
     """
 
     def __init__(self) -> None:
         try:
             import coverage
         except ImportError:
-            raise ValueError(
-                "lines are followed by coverage.py, which is missing: pip install 'coverage>=7.6'"
-            ) from None
+            raise ValueError("line coverage needs coverage.py: pip install 'coverage>=7.6'") from None
         self._root = _root()
         include = [f"{self._root / part}/*" for part in ("core", "net")]
         self._coverage: coverage.Coverage = coverage.Coverage(data_file=None, include=include)
@@ -62,7 +60,7 @@ class LineTracer:
         self._coverage.stop()
 
     def news(self) -> dict[str, list[int]]:
-        """The lines that were never told before, by file, such as ``core/machine.py``."""
+        """Return the lines that no earlier call returned, keyed by path, such as ``core/machine.py``."""
         data, found = self._coverage.get_data(), {}
         for path in sorted(data.measured_files()):
             name = Path(path).relative_to(self._root).as_posix()
@@ -75,14 +73,14 @@ class LineTracer:
 
 
 class HasCoverage(Protocol):
-    """The outcome of a run."""
+    """A run result with line coverage."""
 
     @property
     def lines(self) -> dict[str, list[int]]: ...
 
 
 class Uncovered(NamedTuple):
-    """What no run has executed of one file; lines of functions that were never entered are not repeated."""
+    """The uncovered code of one file. ``lines`` excludes the lines of functions that were never entered."""
 
     path: str
     functions: list[str]  # name and line
@@ -91,7 +89,7 @@ class Uncovered(NamedTuple):
 
 
 def find_unvisited(seen: Mapping[str, Iterable[int]]) -> list[Uncovered]:
-    """Compare with the sources; the files with most functions never entered come first."""
+    """Return the uncovered code per file, sorted by the number of functions never entered, descending."""
     root, found = _root(), []
     for path in sorted([*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")]):
         name = path.relative_to(root).as_posix()
@@ -112,7 +110,7 @@ def find_unvisited(seen: Mapping[str, Iterable[int]]) -> list[Uncovered]:
 
 
 def _functions(code: CodeType, prefix: str) -> Iterator[tuple[str, int, set[int]]]:
-    """Every function inside: its name, its first line, and the lines of its body."""
+    """Yield the name, first line and body lines of every function nested in ``code``."""
     for inner in code.co_consts:
         if not isinstance(inner, CodeType) or inner.co_name.startswith("<"):
             continue
@@ -124,7 +122,7 @@ def _functions(code: CodeType, prefix: str) -> Iterator[tuple[str, int, set[int]
 
 
 def _lines(code: CodeType) -> set[int]:
-    """The lines of a function's body, with those of comprehensions and lambdas in it."""
+    """Return the lines of a function's body, including its comprehensions and lambdas."""
     lines = {line for _, _, line in code.co_lines() if line and line != code.co_firstlineno}
     for inner in code.co_consts:
         if isinstance(inner, CodeType) and inner.co_name.startswith("<"):
@@ -133,14 +131,14 @@ def _lines(code: CodeType) -> set[int]:
 
 
 def _is_blank(code: CodeType, lines: set[int]) -> bool:
-    """Nothing but words or dots: a part of a protocol."""
+    """Return whether the body is only a docstring or an ellipsis, as in a protocol."""
     return len(lines) == 1 and not code.co_names and all(
         constant is None or isinstance(constant, str) for constant in code.co_consts
     )  # fmt: skip
 
 
 def write_unvisited(outcomes: Iterable[HasCoverage], path: Path) -> list[str]:
-    """Write all that no run has executed to a file; the short form to be printed."""
+    """Write the full report to ``path`` and return the summary lines."""
     seen: dict[str, set[int]] = {}
     for outcome in outcomes:
         for name, lines in outcome.lines.items():
@@ -157,7 +155,7 @@ def _ranges(lines: Iterable[int]) -> str:
 
 
 def as_text(rows: Iterable[Uncovered]) -> str:
-    """All of it: by file the functions never entered, then single lines."""
+    """Return the full report: per file, the functions never entered and then the other uncovered lines."""
     parts = []
     for row in rows:
         part = row.path
@@ -170,11 +168,11 @@ def as_text(rows: Iterable[Uncovered]) -> str:
 
 
 def _as_table(rows: list[Uncovered], where: Path) -> list[str]:
-    """The short form; ``where`` has the long one."""
+    """Return the summary table. ``where`` is the path of the full report."""
     functions, lines = sum(len(row.functions) for row in rows), sum(len(row.lines) for row in rows)
     return [
-        f"no run has entered {functions} functions of core and net, nor executed {lines} lines of others; "
-        f"all are in {where}",
+        f"not covered in core and net: {functions} functions, and {lines} lines of other functions; see "
+        f"{where}",
         f"{'functions':>9}{'lines':>7}",
         *(f"{len(row.functions):>9}{len(row.lines):>7}  {row.path}" for row in rows[:_SHOWN]),
     ]

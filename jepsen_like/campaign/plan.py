@@ -1,8 +1,8 @@
-"""One run of a campaign: a plan, carried out in a simulated world, and judged.
+"""One run of a campaign: execute a plan in the simulator and check the result.
 
-A ``Plan`` is all that a run depends on; ``run_plan`` is a function of it. The verdict joins everything that
-may be wrong: the history (etcd's revisions, watches), Raft's invariants at every step, members that ended
-with an exception, a cluster that does not serve after healing, members that do not hold the same data.
+A ``Plan`` holds every input of a run, and ``run_plan`` is deterministic. The verdict combines all checks: the
+history (etcd's revisions, watches), Raft's invariants at every step, members that exit with an exception,
+availability after healing, and convergence of the members' data.
 """
 
 from __future__ import annotations
@@ -46,24 +46,24 @@ __all__ = [
 
 _CHECK_SECONDS = 30.0
 _CORRUPT_CHECK_SECONDS = 1.3  # several corruption checks per run, so that false alarms show
-_DRILLS = 0.25  # the share of runs that end with ``sim.faults.divergence.alarm_drill``
-_OLD_API = 0.08  # so many runs speak API 2
-_CALM = 0.25  # so many have no faults but those in turn
+_DRILLS = 0.25  # fraction of runs that end with ``sim.faults.divergence.alarm_drill``
+_OLD_API = 0.08  # fraction of runs that use the v2 API
+_CALM = 0.25  # fraction of runs that have only the round-robin faults
 _WRONG_DATES = ("clock-skew", "clock-jump", "clock-strobe")
 _GENTLE = ("move-leader", "compact", "defragment", "tcp-split")
-#: What a new leader may give a lease anew: the time since the last checkpoint (an interval, a sweep, a
-#: commit), rounded up to seconds, and an election timeout.
+#: The most that a leader change may extend a lease: the time since the last checkpoint (one interval, one
+#: sweep, one commit), rounded up to seconds, plus an election timeout.
 _HANDOVER_SECONDS = 3.5
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run is: everything it depends on besides the code.
+    """Every input of a run except the code.
 
-    ``schedule`` None: drawn from the seed, out of the kinds that ``faults`` names; "scenarios" or
-    "scenarios:NAME": sequences of faults that bugs are known to need; "all": now and then such a scenario,
-    else anything. ``profile`` "", ``clients`` 0 and ``pause_ms`` 0: drawn from the seed, too; a ``profile``
-    that ends in .py is a file (``workloads.own``). ``features`` None: drawn when the profile is, else none.
-    ``mutation`` names a planted bug, "" for none.
+    If ``schedule`` is None, it is generated from the seed according to ``faults``: a list of fault kinds;
+    "scenarios" or "scenarios:NAME" for fault sequences that known bugs need; or "all" for a mix of both.
+    ``profile`` "", ``clients`` 0 and ``pause_ms`` 0 are also generated from the seed. A ``profile`` that ends
+    in .py is a file (``workloads.user``). ``features`` None means random features if the profile is random,
+    and none otherwise. ``mutation`` names a planted bug, or is "".
     """
 
     seed: int
@@ -71,24 +71,24 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float = 8.0
     clients: int = 0
     profile: str = ""
-    features: tuple[str, ...] | None = None  # what else is used, see ``workloads.features``
-    pause_ms: int = 0  # the longest pause of a client between two calls
+    features: tuple[str, ...] | None = None  # feature workloads, see ``workloads.features``
+    pause_ms: int = 0  # a client's maximum pause between two operations
     faults: str = "all"
     schedule: Schedule | None = None
-    sizes: dict[str, int] | None = None  # what is small (``sim.faults.knobs``); None: drawn from the seed
+    sizes: dict[str, int] | None = None  # knob overrides (``sim.faults.knobs``); None: random
     mutation: str = ""
-    against: str = ""  # a command that takes etcd's flags: real processes, see ``real.against``
-    endpoints: tuple[str, ...] = ()  # URLs of a cluster that somebody else runs, see ``real.observe``
-    ignore_progress: bool = False  # what watches are told of their progress counts for nothing
+    against: str = ""  # command that accepts etcd's flags, to test real processes; see ``real.runner``
+    endpoints: tuple[str, ...] = ()  # URLs of an existing cluster, see ``real.observe``
+    ignore_progress: bool = False  # do not check watch progress notifications
 
     @property
     def is_real(self) -> bool:
-        """Its members are processes: they never do quite the same again, and seconds are real."""
+        """Whether the members are real processes, so that the run is nondeterministic and uses wall time."""
         return bool(self.against or self.endpoints)
 
 
 class RunResult(msgspec.Struct, kw_only=True):
-    """What came of a plan; one line of ``tercet campaign run --json``."""
+    """The result of running a plan; one line of ``tercet campaign run --json``."""
 
     seed: int
     digest: str
@@ -99,19 +99,17 @@ class RunResult(msgspec.Struct, kw_only=True):
     cpu_seconds: float
     check_seconds: float
     faults_fired: dict[str, int]
-    points: dict[
-        str, int
-    ] = {}  # how often the members came by each of ``sim.checkers.coverage_marks.LANDMARKS``
-    lines: dict[str, list[int]] = {}  # that its process had not executed before, if they were followed
+    points: dict[str, int] = {}  # hit count for each of ``sim.checkers.coverage_marks.LANDMARKS``
+    lines: dict[str, list[int]] = {}  # with line coverage: lines that were new to the worker process
     operations: int
     unknown_operations: int
     problems: list[str]
-    plan: Plan  # with everything written out that was drawn, the schedule too
-    version: str = ""  # of real members, as they say
+    plan: Plan  # with all random choices resolved, including the schedule
+    version: str = ""  # the version that real members report
 
 
 class Record(msgspec.Struct, frozen=True):
-    """The parts of a run that are too large for a line."""
+    """The parts of a run that are too large for a JSON line."""
 
     history: History
     verdict: Verdict
@@ -119,17 +117,21 @@ class Record(msgspec.Struct, frozen=True):
 
 
 def mutation_named(name: str) -> Callable[[], AbstractContextManager[object]]:
-    """The planted bug's switch; ``ValueError`` names those there are. "" is none."""
+    """Return a factory for the context manager that plants the bug; "" plants none.
+
+    Raises:
+        ValueError: The name is unknown. The message lists the valid names.
+    """
     if not name:
         return nullcontext
     return resolve_mutation(name).apply
 
 
 def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[RunResult, Record]:
-    """Run and judge one plan. The same plan gives the same digest, verdict and history, anywhere.
+    """Run and check one plan. The same plan gives the same digest, verdict and history on every host.
 
-    ``trace`` gets the bytes of a trace of all members as they come, at the end what is wrong with the run; it
-    changes nothing else.
+    ``trace`` receives the bytes of a trace of all members as they are produced, followed by the verdict of a
+    failing run. Tracing does not affect the run.
     """
     plan = written_out(plan)
     workload = workload_for(plan)
@@ -155,7 +157,7 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
 
 
 def conclude(plan: Plan, workload: Workload | UserWorkload, result: Result) -> tuple[RunResult, Record]:
-    """Judge what came of a run, in whichever world it was."""
+    """Check a finished run, simulated or real, and return its result and record."""
     workload.recorder.compacting(result.compactions)
     if workload.options.get("enable_lease_checkpoint") and _is_gentle(plan.schedule or ()):
         workload.recorder.led(result.offices, _HANDOVER_SECONDS)
@@ -188,7 +190,7 @@ def conclude(plan: Plan, workload: Workload | UserWorkload, result: Result) -> t
 
 
 def workload_for(plan: Plan) -> Workload | UserWorkload:
-    """The clients of a plan that is written out."""
+    """Return the workload of a resolved plan."""
     if plan.profile.endswith(".py"):
         return UserWorkload(plan.seed, plan.profile, plan.pause_ms)
     profile = msgspec.structs.replace(PROFILES[plan.profile], pause_ms=plan.pause_ms)
@@ -198,12 +200,12 @@ def workload_for(plan: Plan) -> Workload | UserWorkload:
 
 
 def written_out(plan: Plan) -> Plan:
-    """The plan with everything it leaves to its seed drawn, so that parts of it can be changed alone."""
+    """Return the plan with all random choices resolved, so that each part can be changed independently."""
     if plan.profile and plan.profile not in PROFILES and not plan.profile.endswith(".py"):
         raise ValueError(no_such("workload", plan.profile, (*PROFILES, "your own FILE.py")))
     draw = stream(plan.seed, "campaign")
     special = [name for name, one in PROFILES.items() if one.machine or one.v2 or one.limited]
-    usual = [name for name in PROFILES if name not in special]  # as old seeds do
+    usual = [name for name in PROFILES if name not in special]  # keeps old seeds stable
     profile = draw.choice(usual)
     if stream(plan.seed, "campaign/api").random() < _OLD_API:
         profile = "v2"
@@ -225,7 +227,7 @@ def written_out(plan: Plan) -> Plan:
             scenarios = PROFILES[plan.profile or profile].scenarios if plan.profile[-3:] != ".py" else ()
             suited = draw_suited(plan.seed, nodes, plan.seconds, scenarios)
             if suited or stream(plan.seed, "campaign/calm").random() < _CALM:
-                schedule = suited  # long stories come to their end only if little else happens
+                schedule = suited  # long scenarios complete only if few other faults interfere
             more = (
                 *draw_in_turn(plan.seed, nodes, plan.seconds),
                 *draw_client_faults(plan.seed, plan.clients or clients, plan.seconds),
@@ -246,9 +248,9 @@ def written_out(plan: Plan) -> Plan:
 
 
 def _fast_clocks(schedule: Schedule, *, dated: bool) -> float:
-    """By how much of itself a member's clock may run fast under a schedule; 1 when it may leap.
+    """Return the fraction by which a member's clock may run fast under a schedule, or 1 if it may jump.
 
-    ``dated``: wall clocks count, too. After a start or a snapshot, API 2's keys end by their dates.
+    With ``dated``, wall-clock faults count too: after a restart or a snapshot, v2 keys expire by wall time.
     """
     own = [fault for fault in schedule if hits_members(fault)]
     leaps = ("clock-leap", *(_WRONG_DATES if dated else ()))
@@ -259,12 +261,12 @@ def _fast_clocks(schedule: Schedule, *, dated: bool) -> float:
 
 
 def _is_gentle(schedule: Schedule) -> bool:
-    """Leaders change without an interval in which nobody counts leases or can note what is left of them."""
+    """Return whether leader changes leave no interval in which leases are not timed or checkpointed."""
     return all(fault.kind in _GENTLE for fault in schedule)
 
 
 def _judge(verdict: Verdict, result: Result) -> tuple[Status, str, str]:
-    """One verdict: a wrong history weighs most, then what the run itself noticed."""
+    """Combine the verdicts. An invalid history takes precedence over problems detected during the run."""
     if verdict.verdict == "invalid":
         return "invalid", verdict.checker, "; ".join([verdict.reason, *result.problems])
     if result.problems:
@@ -275,13 +277,13 @@ def _judge(verdict: Verdict, result: Result) -> tuple[Status, str, str]:
 
 
 def _family(problem: str) -> str:
-    """Which check a problem belongs to; shrinking keeps to it, so that one bug is not traded for another."""
-    if problem.startswith("invariant broken"):
+    """Return the checker that a problem belongs to. Shrinking preserves it, to stay on the same bug."""
+    if problem.startswith(("safety violation on", "liveness violation on")):
         return "invariants"
-    if problem.startswith("promise of"):
+    if problem.startswith("durability violation on"):
         return "promises"
-    if " ended at " in problem:
+    if " crashed at " in problem or " exited at " in problem:
         return "crash"
-    if "data differ" in problem:
+    if "state divergence" in problem or "data differ" in problem:
         return "members"
     return "liveness"

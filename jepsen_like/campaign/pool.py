@@ -1,4 +1,4 @@
-"""Processes of this machine that carry out plans, and are replaced when they die."""
+"""A pool of local worker processes that run plans and are restarted when they die."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from .worker import Job, JobResult, broken
 
 __all__ = ["NoWorkers", "Pool", "Process", "serve"]
 
-_LIVES: Final = 3  # processes that one job may take along
+_LIVES: Final = 3  # processes that may die on one job before it is reported as failed
 _here = threading.local()
 _COMMAND: Final = (sys.executable, "-c", "from tercet.jepsen_like.campaign.worker import main; main()")
 
 
 class NoWorkers(Exception):
-    """Nobody can carry out plans; the text says why, and what to do."""
+    """No worker is available to run plans. The message gives the reason and the remedy."""
 
 
 class Process:
-    """A worker process with a hash seed of its own; it starts when there is something to do."""
+    """A worker process with a fixed hash seed, started on first use."""
 
     def __init__(self, hash_seed: int) -> None:
         self._environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
@@ -35,7 +35,7 @@ class Process:
         self._closed = False
 
     def do(self, job: Job) -> JobResult:
-        """Have a job done, by a new process when one dies of it or had nothing to do for too long."""
+        """Run a job. Start a new process if the current one crashes or has exited after being idle."""
         question, status = msgspec.json.encode(job) + b"\n", 0
         for _ in range(_LIVES):
             if self._closed:
@@ -44,15 +44,15 @@ class Process:
                 return msgspec.json.decode(answer, type=JobResult)
             status = self._leave()
         return JobResult(
-            broken(job.plan, f"{_LIVES} processes died of this run, the last with status {status}")
+            broken(job.plan, f"{_LIVES} worker processes died during this run, the last with status {status}")
         )
 
     def _ask(self, question: bytes) -> bytes:
-        """Its answer, a whole line; nothing when it has gone."""
+        """Send a request and return the response line, or b"" if the process has exited."""
         if self._running is None:
             self._running = subprocess.Popen(
                 _COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=self._environment,
-                start_new_session=True,  # Ctrl-C is for us, who end it
+                start_new_session=True,  # the parent handles Ctrl-C and stops the worker
             )  # fmt: skip
         assert self._running.stdin is not None and self._running.stdout is not None
         try:
@@ -64,40 +64,40 @@ class Process:
         return answer if answer.endswith(b"\n") else b""
 
     def _leave(self) -> int:
-        """Let it end, and say with what status it did."""
+        """Close the pipes, wait for the process and return its exit status."""
         if self._running is None:
             return 0
         process, self._running = self._running, None
         assert process.stdin is not None and process.stdout is not None
-        with suppress(OSError):  # a job it never read
+        with suppress(OSError):  # flushing fails if the process never read the job
             process.stdin.close()
         process.stdout.close()
         return process.wait()
 
     def kill(self) -> None:
-        """End it now, whatever it does; from any thread."""
+        """Kill the process immediately. Safe to call from any thread."""
         self._closed = True
         if (running := self._running) is not None:
             running.kill()
 
     def close(self) -> None:
-        """Let it end; nothing may be under way."""
+        """Stop the process gracefully. No job may be in flight."""
         self._closed = True
         self._leave()
 
 
 def serve(question: bytes, hash_seed: int) -> bytes:
-    """Do a ``Job`` for another machine, in a process of the calling thread's; gives a ``JobResult``."""
+    """Run an encoded ``Job`` for a remote host in this thread's process; return the encoded ``JobResult``."""
     processes: dict[int, Process] = _here.__dict__.setdefault("processes", {})
     process = processes.setdefault(hash_seed, Process(hash_seed))
     return msgspec.json.encode(process.do(msgspec.json.decode(question, type=Job)))
 
 
 class Pool:
-    """``places`` worker processes, each with the same hash seed."""
+    """A pool of ``places`` worker processes with the same hash seed."""
 
     def __init__(self, places: int, hash_seed: int = 0) -> None:
-        self.places = places  # jobs that are done at the same time
+        self.places = places  # number of concurrent jobs
         self._threads = ThreadPoolExecutor(places, thread_name_prefix="campaign")
         self._local = threading.local()
         self._hash_seed = hash_seed
@@ -109,7 +109,7 @@ class Pool:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if error is not None:  # what runs now is not wanted any more
+        if error is not None:  # abandon the running jobs
             for process in self._processes:
                 process.kill()
         self._threads.shutdown(cancel_futures=True)
@@ -117,7 +117,7 @@ class Pool:
             process.close()
 
     def submit(self, job: Job) -> Future[JobResult]:
-        """Have a process do a job."""
+        """Submit a job to a worker process."""
         return self._threads.submit(self._do, job)
 
     def _do(self, job: Job) -> JobResult:

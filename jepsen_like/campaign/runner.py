@@ -1,8 +1,7 @@
-"""Campaigns: many seeds, each a run in a simulated world; failures are confirmed, kept and shrunk.
+"""Run a campaign: one simulation per seed. Failures are confirmed, saved and shrunk.
 
-A failing seed is run a second time before it is reported, in the same way; unless both digests are equal
-what failed is determinism. With ``twice`` every seed runs under two different hash seeds and the digests are
-compared, failing or not.
+A failing seed is run again before it is reported. If the two digests differ, the failure is reported as
+nondeterminism. With ``twice``, every seed runs under two hash seeds and the digests are always compared.
 """
 
 from __future__ import annotations
@@ -26,35 +25,34 @@ from .worker import Job, JobResult
 __all__ = ["CampaignListener", "Summary", "can_shrink", "confirm", "run_campaign", "shrink_run"]
 
 _OTHER_HASH_SEED: Final = 20_011
-_GLANCE_SECONDS: Final = 1.0  # the onlooker is told at least so often
+_GLANCE_SECONDS: Final = 1.0  # maximum interval between listener updates
 
 
 class CampaignListener:
-    """Is told what a campaign does; this one does not care."""
+    """Receives the progress of a campaign. The base class ignores it."""
 
     def see(self, running: Sequence[int], places: int) -> None:
-        """These seeds run now, or nearly; there are places for so many."""
+        """Report the seeds that are running or about to start, and the pool's capacity."""
 
     def hear(self, sentence: str) -> None:
-        """Something that its user should know; from any thread."""
+        """Report a message for the user. May be called from any thread."""
 
 
 class Summary(msgspec.Struct, kw_only=True):
-    """What a campaign came to. ``mismatches`` counts seeds whose digests differed between runs."""
+    """The totals of a campaign. ``mismatches`` counts seeds whose digests differed between runs."""
 
     runs: int = 0
     valid: int = 0
     invalid: int = 0
     unknown: int = 0
     mismatches: int = 0
-    real: bool = False  # members are processes: ``virtual_seconds`` are real ones, and there are no digests
+    real: bool = False  # real processes: ``virtual_seconds`` is wall time, and there are no digests
     operations: int = 0
     virtual_seconds: float = 0.0
     cpu_seconds: float = 0.0
     faults_fired: dict[str, int] = msgspec.field(default_factory=dict)
-    features: dict[str, int] = msgspec.field(default_factory=dict)  # in how many runs each took part
-    #: Of each landmark that somebody came by (``sim.checkers.coverage_marks``): in how many runs, and how
-    #: often.
+    features: dict[str, int] = msgspec.field(default_factory=dict)  # number of runs per feature
+    #: (runs, total hits) for each coverage mark that was hit (``sim.checkers.coverage_marks``).
     reached: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     failing: list[int] = msgspec.field(default_factory=list)
 
@@ -80,7 +78,7 @@ class Summary(msgspec.Struct, kw_only=True):
 
     @property
     def verdict(self) -> str:
-        """Of the whole campaign."""
+        """The verdict of the whole campaign."""
         if self.invalid:
             return "invalid"
         return "unknown" if self.unknown or not self.runs else "valid"
@@ -96,18 +94,18 @@ def run_campaign(
     lines: bool = False,
     onlooker: CampaignListener | None = None,
 ) -> Generator[RunResult, None, None]:
-    """Carry out plans in ``jobs`` processes; outcomes in the order of completion.
+    """Run plans in ``jobs`` processes and yield the results in completion order.
 
     Args:
-        plans: a ``GuidedSearch`` is told what came of them.
-        on: address of a Dask scheduler, whose workers do it instead of processes of this machine; "": none.
-        folder: where failing runs are kept, and one line for every outcome; None: nowhere.
-        twice: run each plan under a second hash seed and compare.
-        lines: have each outcome tell what was executed for the first time; takes three times as long.
-        onlooker: is told what goes on.
+        plans: If this is a ``GuidedSearch``, it receives the results.
+        on: Address of a Dask scheduler whose workers run the plans, or "" for local processes.
+        folder: Directory for failing runs and one JSON line per result. None saves nothing.
+        twice: Also run each plan under a second hash seed and compare.
+        lines: Include newly executed lines in each result. About 3 times slower.
+        onlooker: Receives progress updates.
 
     Raises:
-        NoWorkers: there are none at ``on``, or none that can be used; what was done before is kept.
+        NoWorkers: The scheduler has no usable workers. Earlier results remain saved.
     """
     onlooker, stack = onlooker or CampaignListener(), ExitStack()
 
@@ -140,7 +138,7 @@ _Pending = dict["Future[JobResult]", tuple[int, int, int]]
 def _run_all(
     plans: Iterable[Plan], pool: _Pool, other: _Pool | None, lines: bool, onlooker: CampaignListener
 ) -> Iterator[tuple[RunResult, RunResult | None]]:
-    """Keep the pools busy without queueing a million plans."""
+    """Keep the pools busy with a bounded number of queued plans."""
     source = iter(plans)
     pending: _Pending = {}
     halves: dict[int, list[RunResult | None]] = {}
@@ -177,7 +175,7 @@ def _run_all(
 def _outcome(future: Future[JobResult]) -> RunResult:
     done = future.result()
     if done.outcome is None:
-        raise NoWorkers(f"a process of this machine {done.refused}")
+        raise NoWorkers(f"a local worker process {done.refused}")
     return done.outcome
 
 
@@ -193,7 +191,7 @@ def _compared(first: RunResult, second: RunResult) -> RunResult:
 
 
 def confirm(outcome: RunResult, pool: _Pool, folder: Path | None) -> RunResult:
-    """Run a failing plan again, keeping it; what is not the same again is a failure of determinism."""
+    """Run a failing plan again and save it. A different result is reported as nondeterminism."""
     target = None if folder is None else folder / f"seed-{outcome.seed}"
     future = pool.submit(Job(outcome.plan, keep=str(target or "")))
     again = _outcome(future)
@@ -203,7 +201,7 @@ def confirm(outcome: RunResult, pool: _Pool, folder: Path | None) -> RunResult:
 
 
 def can_shrink(outcome: RunResult) -> bool:
-    """Whether fewer faults can show the same: it fails, by what happened to members of ours."""
+    """Return whether the run can be shrunk: the system under test failed under faults that we injected."""
     if outcome.verdict != "invalid" or outcome.plan.endpoints:
         return False
     return outcome.checker not in ("determinism", "harness")
@@ -212,10 +210,10 @@ def can_shrink(outcome: RunResult) -> bool:
 def shrink_run(
     plan: Plan, *, runs: int = 200, progress: Callable[[Plan], None] | None = None
 ) -> tuple[Shrunk[Plan], RunResult]:
-    """Shrink a failing plan to a short schedule that fails the same check; with its last outcome.
+    """Shrink a failing plan to a short schedule that fails the same check. Also return its result.
 
     Raises:
-        ValueError: the plan does not fail.
+        ValueError: The plan does not fail.
     """
     outcome, _ = run_plan(plan)
     if outcome.verdict == "valid":

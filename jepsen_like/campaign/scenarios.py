@@ -1,7 +1,7 @@
-"""Sequences of faults that real bugs needed, drawn with their times and victims left to chance.
+"""Fault scenarios: sequences of faults that real bugs needed, with random timing and targets.
 
-Faults drawn one by one seldom meet in the right order. Each scenario is a small story whose parts belong
-together; a schedule is two to five of them, overlapping as it happens, and noise now and then.
+Independent random faults rarely occur in the required order. A schedule combines 2 to 5 scenarios, which may
+overlap, and occasionally other faults.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from tercet.sim.faults.catalog import KINDS, LEADER, Fault, Schedule, draw_fault
 
 __all__ = ["SCENARIOS", "draw_in_turn", "draw_scenarios", "draw_suited", "scenarios_named"]
 
-#: So many runs have members in trouble whenever they do something rare: most of that happens in few runs.
+#: Fraction of runs with ``fault-at-rare-point``. It is high because most rare events occur in few runs.
 _TROUBLED: Final = 0.3
 
 Scenario = Callable[[random.Random, Sequence[str], int], list[Fault]]
 
 
 def _unsynced_majority(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Most disks are slow; then the power goes: what was acknowledged must have been on a disk."""
+    """Slow down a majority of the disks, then cut the power. Acknowledged writes must be durable."""
     spared = draw.choice(nodes)
     times = draw.choice((20, 60, 200))
     length = draw.randint(600, 2500)
@@ -38,7 +38,7 @@ def _unsynced_majority(draw: random.Random, nodes: Sequence[str], at: int) -> li
 
 
 def _deposed(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """The leader is cut off again and again, long enough for another to be elected."""
+    """Isolate the leader repeatedly, each time long enough for a new election."""
     faults, time = [], at
     for _ in range(draw.randint(2, 4)):
         faults.append(Fault(time, "isolate-leader", draw.randint(1200, 3500), (LEADER,)))
@@ -47,7 +47,7 @@ def _deposed(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
 
 
 def _lonely_tail(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """A leader writes what nobody gets, falls, and comes back beside another leader's log."""
+    """Let a leader append unreplicated entries, crash, and restart with a log that conflicts."""
     length = draw.randint(1500, 4000)
     fall = at + draw.randint(100, 900)
     return [
@@ -63,7 +63,7 @@ def _lonely_tail(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fau
 
 
 def _split_vote(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """The leader stops while the others hear each other late, and some of them fall as they vote."""
+    """Pause the leader, delay the other members' messages, and crash one of them during the election."""
     others = draw.sample(list(nodes), min(2, len(nodes)))
     return [
         Fault(at, "pause", draw.randint(1500, 4000), (LEADER,)),
@@ -73,7 +73,7 @@ def _split_vote(draw: random.Random, nodes: Sequence[str], at: int) -> list[Faul
 
 
 def _falling_in_turn(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """One after the other falls at some operation of its disk and is back soon."""
+    """Crash each member in turn at a disk operation and restart it quickly."""
     order = draw.sample(list(nodes), len(nodes))
     return [
         Fault(
@@ -88,7 +88,7 @@ def _falling_in_turn(draw: random.Random, nodes: Sequence[str], at: int) -> list
 
 
 def _stale_reader(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """A leader that does not hear that it was replaced, with a clock of its own."""
+    """Hide a new election from the leader while its clock drifts."""
     length = draw.randint(2000, 5000)
     return [
         Fault(at, "clock-rate", length, (LEADER,), draw.choice((-50_000, 50_000))),
@@ -97,7 +97,7 @@ def _stale_reader(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fa
 
 
 def _late_messages(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """What was sent long ago arrives in a burst under another leader."""
+    """Hold back messages and deliver them in a burst under a new leader."""
     victim = draw.choice(nodes)
     length = draw.randint(1500, 3500)
     return [
@@ -108,7 +108,7 @@ def _late_messages(draw: random.Random, nodes: Sequence[str], at: int) -> list[F
 
 
 def _left_behind(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """One misses so much that only a snapshot can help it, and perhaps falls while it takes it in."""
+    """Let a member fall behind until it needs a snapshot, and possibly crash it during the installation."""
     victim = draw.choice(nodes)
     length = draw.randint(4000, 7000)
     kind = draw.choice(("isolate", "power-cut", "kill", "deaf", "cut-snapshot"))
@@ -125,7 +125,7 @@ def _left_behind(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fau
 
 
 def _two_snapshots(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """One misses much; while it puts a snapshot in place on its slow disk, another leader sends one, too."""
+    """Have a new leader send a second snapshot while a lagging member installs the first on a slow disk."""
     victim = draw.choice(nodes)
     length = draw.randint(3000, 6000)
     back = at + length
@@ -145,7 +145,7 @@ def _two_snapshots(draw: random.Random, nodes: Sequence[str], at: int) -> list[F
 
 
 def _late_leader(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """One has missed so much that it gets a snapshot, and leads soon: what leaders count, it has not seen."""
+    """Make a member leader right after it catches up by snapshot, so that it lacks leader-tracked state."""
     victim = draw.choice(nodes)
     back = at + draw.randint(1500, 4000)
     moves = (back + draw.randint(300, 1200), back + draw.randint(1200, 3000))
@@ -156,7 +156,7 @@ def _late_leader(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fau
 
 
 def _compacting(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Compactions in a row, while members fall, and their disks are put in order."""
+    """Compact repeatedly while a member crashes or is defragmented."""
     length = draw.randint(1500, 4000)
     victim = draw.choice(nodes)
     faults = [Fault(at, "compact", length, (draw.choice(nodes),), draw.choice((0, 0, 1, 5, 20)))]
@@ -169,7 +169,7 @@ def _compacting(draw: random.Random, nodes: Sequence[str], at: int) -> list[Faul
 
 
 def _falling_between(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Members fall just around the moments at which their applied state goes to disk."""
+    """Crash members around the time at which they commit their applied state to disk."""
     return [
         Fault(
             at + place * draw.randint(100, 900),
@@ -183,7 +183,7 @@ def _falling_between(draw: random.Random, nodes: Sequence[str], at: int) -> list
 
 
 def _all_fall(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """The power goes everywhere, one after the other or at once, while the disks are slow."""
+    """Cut the power of all members, together or in sequence, while their disks are slow."""
     times = draw.choice((20, 200))
     slow = [Fault(at, "slow-disk", draw.randint(500, 3000), (name,), times) for name in nodes]
     cut = at + draw.randint(100, 500)
@@ -194,7 +194,7 @@ def _all_fall(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]
 
 
 def _trusted_page_cache(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Two of three are killed in slow syncs, come back, and then lose their power; the third is cut off."""
+    """Kill a majority during slow fsyncs, restart it, then cut its power and isolate another member."""
     victims = draw.sample(list(nodes), len(nodes) // 2 + 1)
     others = [name for name in nodes if name not in victims]
     spared = (draw.choice(others),) if others else ()
@@ -210,18 +210,18 @@ def _trusted_page_cache(draw: random.Random, nodes: Sequence[str], at: int) -> l
             Fault(cut, "power-cut", draw.randint(100, 400), (name,)),
         ]
     alone = Fault(cut + draw.randint(0, 30), "isolate", draw.randint(1500, 4000), spared)
-    return [*faults, alone] if spared else faults  # of fewer than three nobody is left
+    return [*faults, alone] if spared else faults  # with fewer than 3 members, none is spared
 
 
 def _moved(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """The leader hands over, again and again, before anything lasts."""
+    """Transfer leadership repeatedly at short intervals."""
     step = draw.randint(1500, 5000)
     times = range(at, at + step * draw.randint(2, 6), step)
     return [Fault(time, "move-leader", 0, (draw.choice(nodes),)) for time in times]
 
 
 def _moved_to_the_fallen(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Leadership is to go to a member that is down, or cannot be heard, and stays so for long."""
+    """Transfer leadership to a member that stays down or unreachable for a long time."""
     victim = draw.choice(nodes)
     length = draw.randint(3000, 6000)
     kind = draw.choice(("kill", "power-cut", "pause", "isolate"))
@@ -230,7 +230,7 @@ def _moved_to_the_fallen(draw: random.Random, nodes: Sequence[str], at: int) -> 
 
 
 def _old_terms(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Leaders come and go while logs are let go; then members start again, and must know what term it is."""
+    """Change leaders while logs are truncated, then restart members, which must recover their terms."""
     faults, time = [], at
     for _ in range(draw.randint(2, 4)):
         if draw.random() < 0.5:
@@ -244,25 +244,26 @@ def _old_terms(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault
 
 
 def _to_and_fro(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """One leads for longer than short leases live, is cut off with what it has begun, and leads again before
-    the others have finished that."""
+    """Let a member lead for longer than a short lease's TTL, isolate it with work in flight, and make it
+    leader again before the others have finished that work.
+    """
     victim = draw.choice(nodes)
     cut = at + draw.randint(2300, 3200)
     back = cut + draw.randint(2200, 2800)
-    moves = (at, at + 400, back + draw.randint(300, 500), back + 900)  # one of two may come to nothing
+    moves = (at, at + 400, back + draw.randint(300, 500), back + 900)  # one transfer of each pair may fail
     orders = [Fault(move, "move-leader", 0, (victim,)) for move in moves]
     return [*orders, Fault(cut, "isolate", back - cut, (victim,))]
 
 
 def _two_minds(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """The old leader goes on for itself: it stands still for a while, or only its own kind cannot hear it."""
+    """Leave a deposed leader unaware of its successor by stalling it or cutting it off from its peers."""
     kind = draw.choice(("mute", "isolate-leader", "pause", "slow-disk"))
     length = draw.randint(2500, 5000)
     return [Fault(at, kind, length, (LEADER,), 200 if kind == "slow-disk" else 0)]
 
 
 def _locking_up(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Authentication comes on while one lags, and that one falls and comes back."""
+    """Enable authentication while a member lags, then crash and restart a member."""
     victim = draw.choice(nodes)
     return [
         Fault(at, draw.choice(("isolate", "clog", "slow-disk", "latency")), draw.randint(500, 2500),
@@ -274,7 +275,7 @@ def _locking_up(draw: random.Random, nodes: Sequence[str], at: int) -> list[Faul
 
 
 def _slow_ears(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """What goes to a member's clients is slow, while the past is compacted."""
+    """Slow down delivery to a member's clients while old revisions are compacted."""
     victim = draw.choice(nodes)
     length = draw.randint(1500, 5000)
     kind = draw.choice(("clog", "bandwidth", "pause", "slow-cpu"))
@@ -286,7 +287,7 @@ def _slow_ears(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault
 
 
 def _come_and_go(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Members are added, removed and replaced while another falls."""
+    """Add, remove and replace members while another member fails."""
     return [
         Fault(at, "grow", draw.randint(1500, 4000), (), draw.randint(0, 1)),
         Fault(at + draw.randint(500, 4000), "replace", 0, (draw.choice((LEADER, *nodes)),)),
@@ -296,18 +297,18 @@ def _come_and_go(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fau
 
 
 def _overtaken(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """A leader that is cut off holds what its disk does not have yet; another replaces the end of that."""
+    """Isolate a leader that has unsynced entries, so that its successor overwrites the last of them."""
     cut = at + draw.randint(600, 1200)
     length = draw.randint(1500, 3000)
     return [
-        Fault(at, "slow-disk", 300, (LEADER,), 200),  # from now on it does not write in its loop
+        Fault(at, "slow-disk", 300, (LEADER,), 200),  # makes it stop writing inline in its loop
         Fault(at + 300, "slow-disk", length + 2500, (LEADER,), draw.choice((2000, 5000))),
         Fault(cut, "isolate-leader", length, (LEADER,)),
     ]
 
 
 def _untold(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Followers are not told what is committed; then one of them leads, and its first entry takes long."""
+    """Withhold the commit index from followers, then elect one of them and delay its first entry."""
     faults, time = [], at
     for _ in range(draw.randint(1, 3)):
         quiet = draw.randint(200, 800)
@@ -321,7 +322,7 @@ def _untold(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
 
 
 def _late_confirmations(draw: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Writes go on while whoever asks the leader waits for it to make sure that it leads."""
+    """Delay the leader's ReadIndex confirmations while writes continue."""
     faults, time = [], at
     for _ in range(draw.randint(3, 6)):
         quiet = draw.randint(200, 800)
@@ -362,10 +363,10 @@ SCENARIOS: Final[Mapping[str, Scenario]] = MappingProxyType(
 
 
 def scenarios_named(text: str) -> tuple[str, ...]:
-    """The scenarios that ``scenarios:NAME,NAME`` names, or all for ``scenarios``.
+    """Return the scenarios that ``scenarios:NAME,NAME`` names, or all of them for ``scenarios``.
 
     Raises:
-        ValueError: one is unknown; it lists what there is.
+        ValueError: A name is unknown. The message lists the valid names.
     """
     _, _, names = text.partition(":")
     chosen = tuple(names.split(",")) if names else tuple(SCENARIOS)
@@ -378,8 +379,7 @@ def scenarios_named(text: str) -> tuple[str, ...]:
 def draw_scenarios(
     seed: int, nodes: tuple[str, ...], seconds: float, names: tuple[str, ...] = tuple(SCENARIOS)
 ) -> Schedule:
-    """Draw a schedule of some of the scenarios over ``seconds`` of virtual time; a function of its
-    arguments."""
+    """Generate a schedule of scenarios over ``seconds`` of virtual time. Deterministic in its arguments."""
     draw = stream(seed, "scenarios")
     total = int(seconds * 1000)
     menu = draw.sample(names, draw.randint(1, min(3, len(names))))
@@ -391,7 +391,7 @@ def draw_scenarios(
 
 
 def draw_suited(seed: int, nodes: tuple[str, ...], seconds: float, names: Sequence[str]) -> Schedule:
-    """Draw one of these scenarios for half of the seeds: what suits those who are there."""
+    """Generate one of the workload's preferred scenarios for half of the seeds."""
     draw = stream(seed, "suited")
     if not names or draw.random() < 0.5:
         return ()
@@ -401,10 +401,9 @@ def draw_suited(seed: int, nodes: tuple[str, ...], seconds: float, names: Sequen
 
 
 def draw_in_turn(seed: int, nodes: tuple[str, ...], seconds: float) -> Schedule:
-    """Draw one fault, and for every other seed a scenario, of all there are in turn; often
-    ``fault-at-rare-point``, too.
+    """Generate round-robin faults: one fault, a scenario for odd seeds, and often ``fault-at-rare-point``.
 
-    Whoever runs seeds in a row has seen every kind of fault soon, however rarely one is drawn by chance.
+    Consecutive seeds therefore soon cover every kind of fault, even those that are rarely chosen at random.
     """
     draw = stream(seed, "in turn")
     total = int(seconds * 1000)

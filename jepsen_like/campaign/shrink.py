@@ -1,8 +1,8 @@
-"""Making a failing schedule short: delta debugging on the list of faults, then on each fault.
+"""Minimize a failing schedule by delta debugging, first on the list of faults and then on each fault.
 
-A simulation is a function of its plan, so asking again is exact: a smaller schedule either fails in the same
-way or it does not. First whole groups of faults go, then single ones; then durations and amounts are made
-small and times round; at last the run is cut where nothing happens any more.
+Simulation is deterministic, so one run decides whether a smaller schedule fails in the same way. The shrinker
+removes groups of faults, then single faults. It also reduces durations and amounts, rounds start times, and
+ends the run soon after the last fault.
 
 Source: Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002.
 """
@@ -22,7 +22,7 @@ __all__ = ["HasSchedule", "Shrunk", "shrink_plan", "shrink_schedule"]
 
 
 class HasSchedule(Protocol):
-    """A frozen struct, one of whose fields is the schedule."""
+    """A frozen struct with a ``schedule`` field."""
 
     @property
     def schedule(self) -> Schedule | None: ...
@@ -40,14 +40,14 @@ def _with(value: V, **changes: Any) -> V:
 
 
 class Shrunk(msgspec.Struct, Generic[P], frozen=True):
-    """The smallest plan found that still fails, and how many runs it took."""
+    """The smallest failing plan that was found, and the number of runs used."""
 
     plan: P
     runs: int
 
 
 class _Asker(Generic[P]):
-    """Counts questions and never asks twice."""
+    """A memoized failure predicate with a run budget."""
 
     def __init__(self, fails: Fails[P], limit: int) -> None:
         self.fails, self.limit, self.runs = fails, limit, 0
@@ -66,19 +66,20 @@ class _Asker(Generic[P]):
 def shrink_plan(
     plan: Plan, fails: Fails[Plan], *, runs: int = 200, progress: Callable[[Plan], None] | None = None
 ) -> Shrunk[Plan]:
-    """Shrink a failing plan of a campaign: its schedule, which is written out, what is small, its length, its
-    clients.
+    """Shrink a failing plan's schedule, knobs, duration and number of clients.
+
+    The schedule must be resolved (not None).
 
     Args:
-        fails: runs a plan and says whether it fails in the same way.
-        runs: the most runs to spend, >= 1.
-        progress: told every smaller plan.
+        fails: Runs a plan and returns whether it fails in the same way.
+        runs: Maximum number of runs, >= 1.
+        progress: Called with each smaller plan.
     """
     return _shrink(plan, fails, (_usual_sizes, _shorter, _fewer_clients, _simpler), runs, progress)
 
 
 def shrink_schedule(plan: P, fails: Fails[P], *, runs: int = 200) -> Shrunk[P]:
-    """Shrink nothing but the schedule of a failing plan; see ``shrink_plan``."""
+    """Shrink only the schedule of a failing plan. See ``shrink_plan``."""
     return _shrink(plan, fails, (_simpler,), runs, None)
 
 
@@ -86,7 +87,7 @@ def _shrink(
     plan: P, fails: Fails[P], moves: tuple[Moves[P], ...], runs: int, progress: Callable[[P], None] | None
 ) -> Shrunk[P]:
     if plan.schedule is None:
-        raise ValueError("need a plan with its schedule written out")
+        raise ValueError("need a plan with a resolved schedule")
     ask = _Asker(fails, runs)
     while True:
         smaller = _round(plan, ask, moves, progress)
@@ -115,7 +116,7 @@ def _faults(plan: HasSchedule) -> Schedule:
 
 
 def _fewer(plan: P, ask: _Asker[P], progress: Callable[[P], None] | None) -> P:
-    """Leave out groups of faults, halves first."""
+    """Remove groups of faults, starting with halves."""
     if ask(_with(plan, schedule=())):
         return _with(plan, schedule=())
     size = max(len(_faults(plan)) // 2, 1)
@@ -146,7 +147,7 @@ def _shorter(plan: Plan) -> Iterator[Plan]:
 
 
 def _usual_sizes(plan: Plan) -> Iterator[Plan]:
-    """Put all sizes back to what they are in production, then half of them, then one."""
+    """Reset knobs to their production values: all of them, then halves, down to one at a time."""
     names = list(plan.sizes or ())
     step = len(names)
     while step:
@@ -162,7 +163,7 @@ def _fewer_clients(plan: Plan) -> Iterator[Plan]:
 
 
 def _simpler(plan: P) -> Iterator[P]:
-    """Make one fault weaker, shorter, or its time rounder."""
+    """Make one fault weaker or shorter, or round its start time."""
     faults = _faults(plan)
     for position, fault in enumerate(faults):
         for weaker in _weaker(fault):

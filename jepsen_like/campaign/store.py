@@ -1,17 +1,17 @@
-"""A run kept as a folder: what happened, what is wrong with it, and the one command that does it again.
+"""Store a run as a directory: its inputs, its history, its verdict and the command that replays it.
 
-CAMPAIGN/campaign.jsonl          one outcome a line, every seed
-CAMPAIGN/seed-N/plan.json        everything the run depends on
-                outcome.json     digest, verdict, figures
+CAMPAIGN/campaign.jsonl          one result per line, for every seed
+CAMPAIGN/seed-N/plan.json        every input of the run
+                outcome.json     digest, verdict and statistics
                 verdict.json     the checker's verdict with the failing core
-                history.cbor     what the clients asked and were told (for ``tercet check``)
-                schedule.json    the faults, one a line
-                bands.json       when they really began and ended
-                logs.jsonl       what the members told, in the run's time
-                run.trace        what every member did, step by step
-                n1.log, ...      what each wrote, if it was a real process
-                replay.txt       the command, and the story in words
-                report.html      all of it as a page (``tercet.reports.run``)
+                history.cbor     the clients' requests and responses (for ``tercet check``)
+                schedule.json    the faults, one per line
+                bands.json       the actual start and end time of each fault
+                logs.jsonl       the members' logs, timed from the start of the run
+                run.trace        every step of every member
+                n1.log, ...      the output of each member, for real processes
+                replay.txt       the replay command and a text description of the run
+                report.html      the HTML report (``tercet.reports.run``)
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def save_run(
     *,
     logs: Mapping[str, bytes] = MappingProxyType({}),
 ) -> None:
-    """Write a run's folder; what was there of an earlier one is replaced file by file."""
+    """Write a run's directory, overwriting files of the same names."""
     write_files(folder, files_of(str(folder), outcome, record, trace, logs=logs))
 
 
@@ -79,7 +79,7 @@ def files_of(
     *,
     logs: Mapping[str, bytes] = MappingProxyType({}),
 ) -> dict[str, bytes]:
-    """What a run's folder is to hold, by name; ``folder`` is what it will be called."""
+    """Return the files of a run's directory by name. ``folder`` is the path used in the replay command."""
     files = {
         "plan.json": msgspec.json.format(_encoder.encode(outcome.plan)) + b"\n",
         "outcome.json": msgspec.json.format(_encoder.encode(outcome)) + b"\n",
@@ -96,7 +96,7 @@ def files_of(
 
 
 def story(folder: Path, outcome: RunResult, record: Record) -> list[str]:
-    """The run in words, the replaying command first."""
+    """Return a text description of the run, starting with the replay command."""
     plan = outcome.plan
     lines = [
         shlex.join(["tercet", "campaign", "replay", str(folder), *trust_options(plan)]),
@@ -107,38 +107,38 @@ def story(folder: Path, outcome: RunResult, record: Record) -> list[str]:
         f"seed      {plan.seed}, {plan.nodes} members, {plan.clients} clients, workload {plan.profile}, "
         f"{plan.seconds:g} s of faults" + (f", mutation {plan.mutation}" if plan.mutation else ""),
         "",
-        f"small     {', '.join(f'{name} {size}' for name, size in (plan.sizes or {}).items()) or 'nothing'}",
+        f"knobs     {', '.join(f'{name} {size}' for name, size in (plan.sizes or {}).items()) or 'default'}",
         f"schedule  {len(plan.schedule or ())} faults",
         *(f"  {line}" for line in describe_schedule(plan.schedule or ())),
     ]
     if record.verdict.core:
         lines += [
             "",
-            "operations that contradict each other",
+            "conflicting operations",
             *(f"  {line}" for line in draw(record.verdict.core)),
         ]
     return lines
 
 
 def unused(folder: Path) -> Path:
-    """The folder, with a number when there is one of that name: a run that is kept stays as it was."""
+    """Return the path, with a numeric suffix if it exists, so that stored runs are never overwritten."""
     numbered = (folder.with_name(f"{folder.name}-{number}") for number in count(2))
     return next(one for one in chain((folder,), numbered) if not one.exists())
 
 
 def load_plan(folder: Path) -> Plan:
-    """The plan of a kept run; ``ValueError`` when there is none or it cannot be read."""
+    """Return the plan of a stored run. Raise ``ValueError`` if it is missing or unreadable."""
     path = folder / "plan.json" if folder.is_dir() else folder
     try:
         return msgspec.json.decode(path.read_bytes(), type=Plan)
     except (OSError, msgspec.MsgspecError) as error:
-        raise ValueError(f"{path} is not a kept run: {_reason(error)}{meant(folder)}") from error
+        raise ValueError(f"{path} is not a stored run: {_reason(error)}{meant(folder)}") from error
 
 
 class StoredLogLine(msgspec.Struct, frozen=True, order=True):
     """A line of a member's log."""
 
-    seconds: float  # of the run
+    seconds: float  # since the start of the run
     member: str
     level: str
     message: str
@@ -146,7 +146,7 @@ class StoredLogLine(msgspec.Struct, frozen=True, order=True):
 
 
 def _told(logs: Mapping[str, Iterable[LogLine]]) -> list[StoredLogLine]:
-    """All members' lines in the order of time."""
+    """Return the log lines of all members in time order."""
     return sorted(
         StoredLogLine(
             time / 1e9, name, level, message, " ".join(f"{key}={value}" for key, value in fields.items())
@@ -157,7 +157,7 @@ def _told(logs: Mapping[str, Iterable[LogLine]]) -> list[StoredLogLine]:
 
 
 class StoredRun(msgspec.Struct, frozen=True):
-    """A kept run, read again. ``trace`` is empty when none was written."""
+    """A run loaded from disk. ``trace`` is empty if none was written."""
 
     outcome: RunResult
     verdict: Verdict
@@ -168,7 +168,7 @@ class StoredRun(msgspec.Struct, frozen=True):
 
 
 def load_run(folder: Path) -> StoredRun:
-    """Read a run's folder; ``ValueError`` when it is none, or not whole."""
+    """Load a run's directory. Raise ``ValueError`` if it is not a run or is incomplete."""
     trace, logs = folder / "run.trace", folder / "logs.jsonl"
     try:
         return StoredRun(
@@ -180,7 +180,7 @@ def load_run(folder: Path) -> StoredRun:
             msgspec.json.Decoder(StoredLogLine).decode_lines(logs.read_bytes()) if logs.exists() else [],
         )
     except (OSError, msgspec.MsgspecError) as error:
-        raise ValueError(f"{folder} is not a kept run: {_reason(error)}{meant(folder)}") from error
+        raise ValueError(f"{folder} is not a stored run: {_reason(error)}{meant(folder)}") from error
 
 
 def _reason(error: Exception) -> str:
@@ -188,7 +188,7 @@ def _reason(error: Exception) -> str:
 
 
 def load_outcomes(folder: Path) -> list[RunResult]:
-    """Every outcome of a campaign, in the order of running."""
+    """Return all results of a campaign in completion order."""
     try:
         data = (folder / "campaign.jsonl").read_bytes()
     except OSError as error:

@@ -1,7 +1,7 @@
-"""A process that carries out plans: jobs in on standard input, what came of them out, JSON lines.
+"""The worker process: reads jobs from stdin and writes results to stdout, as JSON lines.
 
-A process of its own, so that campaigns use every core of every machine, and so that the same plan can run
-under another hash seed: ``PYTHONHASHSEED`` is fixed when a process starts.
+Separate processes let a campaign use every core of every host. They also let the same plan run under another
+hash seed, because ``PYTHONHASHSEED`` is fixed at process start.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ _IDLE_SECONDS: Final = 60.0
 
 
 class Job(msgspec.Struct, frozen=True):
-    """A plan, and what is wanted of it beside its outcome."""
+    """A plan and the outputs requested in addition to its result."""
 
     plan: Plan
-    keep: str = ""  # name of the folder that the run's files are for; "": they are not wanted
-    lines: bool = False  # say which lines were executed
-    sources: str = ""  # what ``sources_digest`` must be; "": anything
-    workload: str | None = None  # text of the plan's own workload, where its file may not be
+    keep: str = ""  # directory name for the run's files; "": do not return files
+    lines: bool = False  # report executed lines
+    sources: str = ""  # required ``sources_digest``; "": any
+    workload: str | None = None  # source of a user workload, whose file may not exist on the worker
 
 
 class JobResult(msgspec.Struct, frozen=True):
-    """What came of a job: an outcome, or why it was refused."""
+    """The result of a job, or the reason why the worker rejected it."""
 
     outcome: RunResult | None = None
     files: dict[str, bytes] = {}
@@ -51,7 +51,7 @@ class JobResult(msgspec.Struct, frozen=True):
 
 @cache
 def sources_digest() -> str:
-    """Digest of all Python files of the package that this process runs."""
+    """Return a digest of all Python files of the package that this process runs."""
     digest = blake2b(digest_size=8)
     for root in tercet.__path__:
         for path in sorted(_python_files(Path(root))):
@@ -60,7 +60,7 @@ def sources_digest() -> str:
 
 
 def _python_files(folder: Path) -> Iterator[Path]:
-    """With those in folders that are links, as they are in a working copy."""
+    """Yield all Python files, following symbolic links to directories, which a working copy has."""
     for path in folder.iterdir():
         if path.is_dir():
             yield from _python_files(path)
@@ -74,10 +74,13 @@ def _tracer() -> LineTracer:
 
 
 def do(job: Job) -> JobResult:
-    """Carry out one job. An error of the harness itself is an invalid outcome that names it."""
+    """Run one job. A harness error becomes an invalid result that contains the traceback."""
     if job.sources not in ("", sources_digest()):
         version = f"Tercet {tercet.__version__} with sources {sources_digest()}"
-        return JobResult(refused=f"has {version}, not {job.sources} as here: install the same there")
+        return JobResult(
+            refused=f"has {version}, but the campaign uses {job.sources}: install the same version on both "
+            "hosts"
+        )
     try:
         parts: list[bytes] = []
         with _own_workload(job) as plan, _tracer() if job.lines else nullcontext():
@@ -86,13 +89,13 @@ def do(job: Job) -> JobResult:
         if job.lines:
             outcome.lines = _tracer().news()
         return JobResult(outcome, files_of(job.keep, outcome, record, b"".join(parts)) if job.keep else {})
-    except Exception:  # whatever it is, the campaign goes on and reports this seed
+    except Exception:  # report this seed and continue the campaign
         return JobResult(broken(job.plan, traceback.format_exc()))
 
 
 @contextmanager
 def _own_workload(job: Job) -> Iterator[Plan]:
-    """The plan, its workload's file being on this machine."""
+    """Yield the plan, with its user workload written to a local temporary file."""
     if job.workload is None:
         yield job.plan
         return
@@ -103,7 +106,7 @@ def _own_workload(job: Job) -> Iterator[Plan]:
 
 
 def broken(plan: Plan, story: str) -> RunResult:
-    """What came of a plan that could not be carried out; the last line of ``story`` says why."""
+    """Return the result of a plan that could not be run. The last line of ``story`` gives the reason."""
     return RunResult(
         seed=plan.seed,
         digest="",
@@ -122,12 +125,12 @@ def broken(plan: Plan, story: str) -> RunResult:
 
 
 def main() -> None:
-    """Serve jobs until the input ends, or none has come for a minute: whoever asks then starts another."""
-    sources_digest()  # of what is loaded, whatever is installed later
-    gc.freeze()  # what is loaded now stays: no collection between two runs looks at it again
+    """Serve jobs until stdin closes or stays idle for 60 s. The pool restarts the process on demand."""
+    sources_digest()  # cache it now, in case other sources are installed later
+    gc.freeze()  # exclude loaded modules from the collections between runs
     decoder, encoder = msgspec.json.Decoder(Job), msgspec.json.Encoder()
     answers, sys.stdout = sys.stdout.buffer, sys.stderr
-    # Nobody asks again before the answer has come, so nothing waits in the buffer.
+    # Requests are not pipelined, so no line can be waiting in the buffer while select blocks.
     while select.select([sys.stdin], [], [], _IDLE_SECONDS)[0]:
         line = sys.stdin.buffer.readline()
         if not line:

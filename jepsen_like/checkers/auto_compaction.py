@@ -1,8 +1,8 @@
-"""What members forget by themselves: nothing that was the present a retention ago, or less.
+"""Check that auto-compaction keeps every revision that was current within the retention period.
 
-``--auto-compaction-retention`` promises that. Nobody sees when members compact, but whoever was told
-revision r knows that there was nothing behind it when the call began; so for a retention from then on the
-oldest revision that is left may not be behind r.
+``--auto-compaction-retention`` guarantees this. Clients cannot see when members compact. However, a response
+with revision r proves that no later revision existed when the call started. For one retention period after
+that time, the compaction revision must therefore not exceed r.
 """
 
 from __future__ import annotations
@@ -17,15 +17,18 @@ from .verdict import Verdict
 
 __all__ = ["ENDLESS", "check_forgotten", "compactions_of", "forgotten", "highest"]
 
-#: Stands for a revision that is not known: any may be.
+#: Placeholder for an unknown revision; no upper bound.
 ENDLESS: Final = 1 << 62
 _KINDS: Final = frozenset({"put", "get", "delete", "txn"})
+_PREFIX: Final = "auto-compaction."
 _PUT, _GET, _TOLD = ".put", ".get", ".compacted"
 
 
 def forgotten(history: History) -> list[tuple[int, int]]:
-    """From when on members may have compacted up to a revision by themselves: times (ns) and revisions, both
-    rising. Empty when they never do."""
+    """Return (time in ns, revision) pairs: from that time on, auto-compaction may have reached that revision.
+
+    Both values ascend. The list is empty if auto-compaction is disabled.
+    """
     header = history.header
     if not header.retention:
         return []
@@ -41,8 +44,10 @@ def forgotten(history: History) -> list[tuple[int, int]]:
 
 
 def _told(operation: Operation, kinds: Container[str]) -> tuple[int, int] | None:
-    """When somebody asked who was told the newest revision, and that; ``kinds`` and features' puts tell
-    it."""
+    """Return (invocation time, current revision) if the operation reveals the current revision, else None.
+
+    Operations in ``kinds`` and the puts of feature workloads reveal it.
+    """
     result = operation.result
     if operation.f in kinds and isinstance(result, Response) and result.revision:
         return None if operation.serializable else (operation.invoke, result.revision)
@@ -52,19 +57,19 @@ def _told(operation: Operation, kinds: Container[str]) -> tuple[int, int] | None
 
 
 def compactions_of(history: History) -> list[tuple[int, int]]:
-    """When a compaction may have happened at the earliest, and its revision; whoever wanted it."""
+    """Return the earliest possible time and the revision of every manual and automatic compaction."""
     return sorted((*history.compactions, *forgotten(history)))
 
 
 def highest(compactions: list[tuple[int, int]], time: int) -> int:
-    """The highest revision whose compaction may have happened before a time."""
+    """Return the highest revision that may have been compacted before ``time``."""
     return max((revision for when, revision in compactions if when < time), default=0)
 
 
 def check_forgotten(history: History) -> Verdict:
-    """Whether there was a reason for each compaction that the feature ``auto-compaction`` was told of."""
+    """Check that every compaction that the ``auto-compaction`` workload observed was allowed."""
     compactions = compactions_of(history)
-    mine = [one for one in history.operations if one.f.startswith("past.") and one.returned is not None]
+    mine = [one for one in history.operations if one.f.startswith(_PREFIX) and one.returned is not None]
     for place, operation in enumerate(mine):
         revision = operation.value
         assert operation.returned is not None
@@ -73,7 +78,7 @@ def check_forgotten(history: History) -> Verdict:
         if isinstance(revision, int) and (
             (refused and revision >= oldest) or (operation.f.endswith(_TOLD) and revision > oldest)
         ):
-            reason = f"revision {revision} was forgotten, though all from {oldest} on were to be kept"
+            reason = f"revision {revision} was compacted, but revisions from {oldest} on must be retained"
             return Verdict(
                 verdict="invalid", checker="auto-compaction", reason=reason, core=(operation,), checked=place,
                 total=len(mine),

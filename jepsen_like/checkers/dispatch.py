@@ -1,7 +1,7 @@
-"""One question for any history: is it what the model promises? Picks the checkers by the header's model.
+"""Check any history against its model, selecting the checkers from the header.
 
-For etcd histories the revision-guided check and the watch guarantees, for those of its API 2 a check by
-index; for the others the search.
+etcd histories get the revision-guided check and the watch guarantees. v2 API histories are checked by index.
+Other models use the linearizability search.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ def _model_name(model: str | None, header: Header) -> str:
 def check_history(
     history: History, model: str | None = None, limits: Limits | None = None, *, core: bool = True
 ) -> Verdict:
-    """Check a history; ``model`` None takes the one its header names.
+    """Check a history. If ``model`` is None, use the model in its header.
 
     Raises:
-        ValueError: an unknown model, or operations that the model does not have.
+        ValueError: The model is unknown or does not support an operation.
     """
     if history.header.features:
         visited, forgotten = check_features(history), check_forgotten(history)
@@ -70,7 +70,7 @@ def check_history(
 
 
 def _check_alone(history: History, model: str | None, limits: Limits | None, *, core: bool) -> Verdict:
-    """What is no feature's."""
+    """Check the operations that do not belong to a feature workload."""
     name = _model_name(model, history.header)
     if name == "etcd":
         return _check_etcd(history, limits)
@@ -89,7 +89,7 @@ def _check_alone(history: History, model: str | None, limits: Limits | None, *, 
 
 
 def _check_etcd(history: History, limits: Limits | None) -> Verdict:
-    """The keys first; what watches, refusals, hashes and leases say is compared with their history."""
+    """Check the key-value operations, then check watches, errors, hashes and leases against the result."""
     found = examine(history, limits)
     if found.verdict.verdict != "valid" or found.facts is None:
         return found.verdict

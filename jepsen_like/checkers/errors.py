@@ -1,9 +1,9 @@
-"""What etcd may refuse, and what it must: reads of the past, keys that are not there, compactions.
+"""Check which requests etcd may and must reject: historical reads, missing keys and compactions.
 
-A refusal is an answer, too. Nobody says at which revision it was given, but it was none below the highest
-that anybody had been told when the call began. Revisions are gone when a compaction that had been asked for
-says so; they must be gone once it was answered, and it tells the newest one. Other refusals (no leader, no
-permission, too much to do) say nothing about keys and are let pass.
+An error response carries no revision, but it was produced at or after the highest revision that any client
+had seen when the call started. A revision may be compacted once its compaction has been requested, and must
+be compacted once that request is acknowledged. Other errors (no leader, permission denied, too many requests)
+say nothing about keys and are not checked.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _COMPACTED: Final = rpc_errors.COMPACTED.message
 _FUTURE: Final = rpc_errors.FUTURE_REVISION.message
 _NO_KEY: Final = rpc_errors.KEY_NOT_FOUND.message
 _NO_LEASE: Final = rpc_errors.LEASE_NOT_FOUND.message
-#: Refusals that say something about keys or about the request itself.
+#: Errors that depend on the keys or on the request itself.
 KEY_REFUSALS: Final = frozenset(
     error.message
     for error in (
@@ -40,7 +40,7 @@ _KINDS: Final = frozenset({"put", "get", "delete", "txn"})
 
 
 def check_refusals(history: History) -> Verdict:
-    """Check refusals, and that nothing was answered which had to be refused."""
+    """Check that every error was justified and that no request succeeded that had to fail."""
     judge = _Judge(history)
     total = len(history.operations)
     for place, operation in enumerate(history.operations):
@@ -67,12 +67,14 @@ class _Judge:
         self.done = sorted((o.returned, o.at) for o in compactions if o.outcome == "ok" and o.returned)
 
     def low(self, time: int) -> int:
-        """The highest revision that somebody had been told by then."""
+        """Return the highest revision that any client had seen before ``time``."""
         place = bisect_left(self.told_at, time)
         return self.told[place - 1] if place else 1
 
     def problem(self, operation: Operation) -> str:
-        """What is wrong with how an operation ended, to be said after its name."""
+        """Return the anomaly in an operation's outcome as a predicate for its name, or "" if there is
+        none.
+        """
         if operation.returned is None:
             return ""
         if operation.f == "compact":
@@ -90,10 +92,10 @@ class _Judge:
         if not at or not isinstance(answer, Response):
             return ""
         if at > answer.revision:
-            return f"shows revision {at}, which is yet to come at {answer.revision}"
+            return f"read future revision {at} at current revision {answer.revision}"
         gone = highest(self.done, operation.invoke)
         if at < gone and not operation.serializable:
-            return f"shows revision {at}, although all before {gone} had been compacted"
+            return f"read revision {at}, but the store had been compacted at {gone}"
         return ""
 
     def _refused(self, operation: Operation, asked: Sequence[Request]) -> str:
@@ -112,7 +114,7 @@ class _Judge:
                 return ""
         elif error == _NO_LEASE and any(one.lease for one in asked):
             return ""
-        return f"was refused without a reason: {error}"
+        return f"was rejected without cause: {error}"
 
     def _compaction(self, operation: Operation) -> str:
         at, returned = operation.at, operation.returned
@@ -123,18 +125,18 @@ class _Judge:
         if operation.outcome == "ok":
             assert isinstance(operation.result, Response)
             if at > operation.result.revision:
-                return f"was done up to revision {at}, which is yet to come at {operation.result.revision}"
+                return f"compacted future revision {at} at current revision {operation.result.revision}"
             if at <= highest(self.done, operation.invoke):
-                return f"was done up to revision {at}, although that had been done before"
+                return f"succeeded at revision {at}, which was already compacted"
         elif operation.error == _COMPACTED and at > highest(earlier, returned):
-            return f"was refused at revision {at}, although nobody had asked for it before"
+            return f"was rejected as already compacted at revision {at}, but no earlier compaction covers it"
         elif operation.error == _FUTURE and at <= self.low(operation.invoke):
-            return f"was refused at revision {at}, although that was there"
+            return f"was rejected as a future revision, but revision {at} existed"
         return ""
 
 
 def _everything(request: Request) -> Iterator[Request]:
-    """A request and all its steps, of both branches."""
+    """Yield a request and, recursively, the steps of both of its branches."""
     yield request
     if request.txn is not None:
         for step in (*request.txn.then, *request.txn.otherwise):

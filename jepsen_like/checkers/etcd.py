@@ -1,19 +1,19 @@
-"""The revision-guided check of etcd histories: strict serializability without a search, mostly.
+"""Revision-guided check of etcd histories for strict serializability, mostly without a search.
 
-etcd tells every client the revision of its write, or the revision its read saw, so the order is written
-down and need not be guessed. Four things are checked:
+Every etcd response carries the revision that the write created or the read observed, so the order of
+operations is known. The checker verifies 4 rules:
 
-1. no two writes made one revision;
-2. real time: whoever was answered before another began saw a revision no higher, and strictly lower if the
-   other wrote. A serializable read or a watch may be late, but what they tell had happened: they bind those
-   after them;
-3. replayed in that order, every answer is right: values, create and mod revisions, versions, counts, the
-   outcomes of comparisons, previous values;
-4. revisions that nobody claims were made by operations with unknown outcomes (``etcd_replay``).
+1. No two writes have the same revision.
+2. Real-time order: if A returned before B was invoked, A's revision is at most B's, and lower if B is a
+   write. Serializable reads and watches may be stale, but what they report has been committed, so they
+   constrain later operations.
+3. A replay in revision order reproduces every response: values, create and mod revisions, versions, counts,
+   comparison results and previous values.
+4. Revisions that no acknowledged write claims were created by indeterminate operations (``etcd_replay``).
 
-By 2, any order by revision, writes first and reads by their invocation, respects real time; by 3 and 4 it
-explains every answer. So the history is strictly serializable over all keys at once, not only key by key.
-O(n log n) for n operations unless gaps without evidence must be searched.
+By rule 2, sorting by revision (writes first, reads by invocation time) respects real time. By rules 3 and 4,
+that order explains every response. The history is therefore strictly serializable across all keys, not only
+per key. The cost is O(n log n) for n operations, unless gaps without evidence must be searched.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .verdict import Budget, Limits, Verdict
 
 __all__ = ["EtcdCheck", "check_etcd", "examine"]
 
-#: What a search may cost at most that believes no watch's silence: it has little to go by.
+#: Step limit for the search that ignores what watches omit, which has little evidence to prune with.
 _DEAF_STEPS = 100_000
 _UNPLACED = ELSEWHERE | {"revoke"}
 _by_invoke = attrgetter("invoke")
@@ -37,9 +37,9 @@ _by_return = attrgetter("returned")
 
 
 class EtcdCheck(msgspec.Struct, frozen=True):
-    """A verdict with what was found on the way: who made which revision (for checking watches).
+    """A verdict and the operation that created each revision, which the watch checker needs.
 
-    ``doubted``: watches of everything, of which at least one has missed something.
+    ``doubted`` lists the watches on all keys if at least one of them missed an event.
     """
 
     verdict: Verdict
@@ -52,13 +52,13 @@ def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
     """Check a history of put, get, delete, txn and revoke.
 
     Raises:
-        ValueError: an operation that etcd does not have, or an answered one without a revision.
+        ValueError: An operation is not an etcd operation, or completed without a revision.
     """
     return examine(history, limits).verdict
 
 
 def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
-    """Like ``check_etcd``, and keep what the search decided."""
+    """Like ``check_etcd``, but also return the evidence and the order that the search found."""
     limits = limits or Limits()
     meter = Budget(limits)
     total = len(history.operations)
@@ -71,12 +71,12 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     failed = [o for o in history.operations if o.outcome == "fail"] if facts.gaps else []
     done = replay(facts, after, history.header, meter, failed)
     if facts.shown and (done.contradiction is not None or done.limit is not None):
-        facts.shown.clear()  # perhaps a watch is wrong: that is for its own check
+        facts.shown.clear()  # a watch event may be wrong; the watch checker reports that
         meter = Budget(limits)
         done = replay(facts, after, history.header, meter, failed)
     doubted: tuple[Watch, ...] = ()
     if facts.told and done.contradiction is not None:
-        facts.told.clear()  # or it has missed something
+        facts.told.clear()  # or a watch may have missed an event
         meter = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _DEAF_STEPS)))
         alone = replay(facts, after, history.header, meter, failed)
         if alone.limit is None:
@@ -111,7 +111,7 @@ def _invalid(found: Contradiction, history: History, meter: Budget, facts: Evide
 
 
 def _real_time(history: History, facts: Evidence) -> dict[int, int] | Contradiction:
-    """Check rule 2; for each unknown operation the highest revision told before it was invoked."""
+    """Check rule 2. Return the highest revision seen before each indeterminate operation was invoked."""
     operations = history.operations
     answered = [o for o in operations if o.outcome == "ok" and o.f not in _UNPLACED]
     returns = sorted(answered, key=_by_return)
@@ -150,7 +150,7 @@ def _real_time(history: History, facts: Evidence) -> dict[int, int] | Contradict
 
 
 def _told_by_watches(history: History) -> list[tuple[int, int]]:
-    """(time, revision) of every event that a watch delivered, the latest first: each had been committed."""
+    """Return (time, revision) of the delivered watch events, latest first. Each was committed by then."""
     told = (
         (batch.time, batch.events[-1].kv.mod_revision)
         for watch in history.watches
@@ -161,12 +161,12 @@ def _told_by_watches(history: History) -> list[tuple[int, int]]:
 
 
 def _too_late(operation: Operation, revision: int, earlier: Operation | None, high: int) -> Contradiction:
-    did = "saw" if operation.f == "get" else "is at"
+    did = "saw" if operation.f == "get" else "returned"
     before = "a watch" if earlier is None else f"the {earlier.f} of process {earlier.process}"
     operations = (operation,) if earlier is None else (earlier, operation)
     return Contradiction(
-        f"the {operation.f} of process {operation.process} {did} revision {revision}, but {before} "
-        f"had already been told revision {high} when it began",
+        f"the {operation.f} of process {operation.process} {did} revision {revision}, but {before} had "
+        f"seen revision {high} before it was invoked",
         operations,
         min(revision, high),
     )

@@ -1,9 +1,9 @@
-"""What an etcd history says by itself: which operation made which revision, and what keys looked like when.
+"""Collect the evidence in an etcd history: which operation created each revision, and each key's states.
 
-A write that was answered names its revision. A read names the revision it saw, and every key it shows names
-the revision of its last change; watch events and previous values say as much. So most of the order is
-written down. What is left are the revisions that nobody claims: *gaps*. A watch of all keys that was
-listening tells all of what a gap did; what it is silent about was done elsewhere, by the history's features.
+An acknowledged write returns its revision. A read returns the revision that it observed, and the mod revision
+of each key; watch events and previous values do the same. This determines most of the order. Revisions that
+no acknowledged write claims are *gaps*. A watch on all keys reports everything that happened in a gap. If it
+reports nothing, a feature workload wrote outside the watched range.
 """
 
 from __future__ import annotations
@@ -32,32 +32,35 @@ __all__ = [
 
 _KINDS = frozenset({"put", "get", "delete", "txn", "revoke"})
 _TARGETS = ("value", "version", "create", "mod")
-#: Not about what keys are; other checkers judge them.
+#: Operations that do not affect keys. Other checkers handle them.
 ELSEWHERE = frozenset({"grant", "keepalive", "compact", "hash"})
 
 
 class Contradiction(msgspec.Struct, frozen=True):
-    """Why a history cannot be: the sentence, and the operations it speaks of."""
+    """The reason why a history is invalid, and the operations involved."""
 
     reason: str
     operations: tuple[Operation, ...] = ()
     revision: int = 0
 
 
-# At a revision a key was (create, mod, version); absent: (0, 0, 0); there, whatever it was: _THERE.
+# (revision, create, mod, version) of a key. The last 3 are (0, 0, 0) if the key is absent, and _THERE if it
+# is only known to exist.
 Fact: TypeAlias = tuple[int, int, int, int]
-_THERE = (1 << 62, 0, -1)  # sorts behind what says more
+_THERE = (1 << 62, 0, -1)  # sorts after more specific facts
 
 
 class Evidence:
-    """The placed operations and everything observed.
+    """The operations with known revisions, and all observations.
 
-    ``written`` maps revisions to the answered writes that made them; ``reads`` maps revisions to the answered
-    operations whose answer must fit the store at that revision. ``evidence`` maps revisions in gaps to what
-    changed then as far as somebody saw it: key to value, or to None for a deletion; ``told`` maps those in
-    which a watch heard everything to all that changed; ``listeners`` are such watches. ``by_key`` has, for
-    each key, all facts sorted. ``shown`` maps revisions with a writer to what watches were told of his keys,
-    if there are gaps.
+    Attributes:
+        written: Revision -> the acknowledged write that created it.
+        reads: Revision -> the completed operations whose responses must match the store at that revision.
+        evidence: Gap revision -> the observed changes (key -> value, or None for a deletion).
+        told: Gap revision -> all its changes, if a watch on all keys covered it.
+        listeners: The watches on all keys.
+        by_key: Key -> its facts, sorted.
+        shown: Revision of a known write -> its keys as watches reported them. Filled only if there are gaps.
     """
 
     __slots__ = (
@@ -80,7 +83,7 @@ class Evidence:
         self.shown: dict[int, list[Kv]] = {}
 
     def next_fact(self, key: str, revision: int) -> Fact | None:
-        """The first fact about the key at or after a revision."""
+        """Return the first fact about the key at or after a revision."""
         facts = self.by_key.get(key)
         if not facts:
             return None
@@ -88,12 +91,12 @@ class Evidence:
         return facts[position] if position < len(facts) else None
 
     def known_writes(self, key: str, low: int, high: int) -> int:
-        """How many answered writes touched the key at revisions low..high."""
+        """Return the number of acknowledged writes to the key at revisions low..high."""
         revisions = self.known_by_key.get(key, [])
         return bisect_left(revisions, high + 1) - bisect_left(revisions, low)
 
     def gaps_between(self, low: int, high: int) -> int:
-        """How many unclaimed revisions there are in low..high."""
+        """Return the number of unclaimed revisions in low..high."""
         return bisect_left(self.gaps, high + 1) - bisect_left(self.gaps, low)
 
 
@@ -133,16 +136,16 @@ def _validate_request(request: Operation | Request, txn: Txn | None) -> None:
 
 
 def revision_of(operation: Operation) -> int:
-    """The header's revision of an answered operation."""
+    """Return the header revision of a completed operation."""
     if not isinstance(operation.result, Response) or operation.result.revision <= 0:
         raise ValueError(
-            f"an answered {operation.f} needs etcd's answer with a revision, got {operation.result!r}"
+            f"a completed {operation.f} needs an etcd response with a revision, got {operation.result!r}"
         )
     return operation.result.revision
 
 
 def is_write(operation: Operation) -> bool:
-    """Whether an answered operation made a revision of its own."""
+    """Return whether a completed operation created a revision."""
     f = operation.f
     if f == "put":
         return True
@@ -151,7 +154,7 @@ def is_write(operation: Operation) -> bool:
     if f == "txn":
         answer, txn = operation.result, operation.value
         if not isinstance(answer, Response) or not isinstance(txn, Txn):
-            raise ValueError(f"a txn needs a transaction and etcd's answer, got {txn!r} and {answer!r}")
+            raise ValueError(f"a txn needs a transaction and an etcd response, got {txn!r} and {answer!r}")
         return any(
             step.f == "put" or (step.f == "delete" and part.count > 0)
             for step, part in steps_done(txn, answer)
@@ -160,14 +163,14 @@ def is_write(operation: Operation) -> bool:
 
 
 def steps_done(txn: Txn, answer: Response) -> Iterator[tuple[Request, Response]]:
-    """The steps that a transaction did, those of nested ones in their places, with their answers.
+    """Yield the executed steps of a transaction with their responses, flattening nested transactions.
 
     Raises:
-        ValueError: there are not as many answers as steps.
+        ValueError: The numbers of steps and responses differ.
     """
     steps = txn.then if answer.succeeded else txn.otherwise
     if len(steps) != len(answer.answers):
-        raise ValueError(f"a txn of {len(steps)} steps needs as many answers, got {len(answer.answers)}")
+        raise ValueError(f"a txn of {len(steps)} steps needs as many responses, got {len(answer.answers)}")
     for step, part in zip(steps, answer.answers, strict=True):
         if step.txn is not None:
             yield from steps_done(step.txn, part)
@@ -176,7 +179,7 @@ def steps_done(txn: Txn, answer: Response) -> Iterator[tuple[Request, Response]]
 
 
 def collect(history: History) -> Evidence | Contradiction:
-    """Place everything that names its place. A contradiction when two writes made one revision."""
+    """Index the operations by revision. Return a contradiction if two writes have the same revision."""
     facts = Evidence(history.header.start_revision)
     written, reads = facts.written, facts.reads
     for operation in history.operations:
@@ -188,14 +191,14 @@ def collect(history: History) -> Evidence | Contradiction:
             if operation.outcome == "info" and operation.f != "get":
                 facts.unknown.append(operation)
             continue
-        if operation.f == "revoke":  # only a replay knows whether keys hung on the lease
+        if operation.f == "revoke":  # only the replay knows whether the lease had keys
             facts.unknown.append(operation)
             continue
         revision = revision_of(operation)
         if operation.f == "put" or (operation.f != "get" and is_write(operation)):
             other = written.setdefault(revision, operation)
             if other is not operation:
-                return Contradiction(f"two writes made revision {revision}", (other, operation), revision)
+                return Contradiction(f"two writes returned revision {revision}", (other, operation), revision)
         else:
             reads.setdefault(operation.at or revision, []).append(operation)
         if revision > facts.last:
@@ -210,7 +213,7 @@ def collect(history: History) -> Evidence | Contradiction:
 
 
 class _Observer:
-    """Collects what is known of gaps; without any, a replay needs none of it."""
+    """Collects the observations about gaps. A history without gaps does not need them."""
 
     def __init__(self, history: History, facts: Evidence) -> None:
         self.history, self.facts = history, facts
@@ -237,7 +240,7 @@ class _Observer:
                 self._hear(watch)
         for revision, changes in facts.evidence.items():
             if not changes.keys() <= facts.told.get(revision, changes).keys():
-                del facts.told[revision]  # the watch was silent about it: that is for its own check
+                del facts.told[revision]  # the watch missed a change; the watch checker reports that
 
     def _operation(self, operation: Operation, revision: int, *, wrote: bool) -> None:
         answer = operation.result
@@ -251,7 +254,7 @@ class _Observer:
             self._step(asked, answer, revision, wrote=wrote)
 
     def _step(self, asked: Request, answer: Response, revision: int, *, wrote: bool) -> None:
-        """``wrote``: the step, or one beside it, made that revision, so that it may show what was before."""
+        """Record a step's response. ``wrote``: its operation created ``revision``, so keys may be older."""
         whole = asked.view is None or not asked.view.keys_only
         for kv in answer.kvs:
             self._see(kv, revision - 1 if wrote and kv.mod_revision < revision else revision, whole=whole)
@@ -261,7 +264,7 @@ class _Observer:
             self.found.setdefault(asked.key, set()).add((revision, 0, 0, 0))
 
     def _see(self, kv: Kv, revision: int, *, whole: bool = True) -> None:
-        """Note what a key was at a revision; not ``whole``: its value is not shown."""
+        """Record a key's state at a revision. If ``whole`` is false, the response omits the value."""
         self.found.setdefault(kv.key, set()).add((revision, kv.create_revision, kv.mod_revision, kv.version))
         if whole and kv.mod_revision not in self.facts.written:
             self.facts.evidence.setdefault(kv.mod_revision, {})[kv.key] = kv.value
@@ -280,13 +283,15 @@ class _Observer:
                     self._tell(event.prev, revision - 1)
 
     def _tell(self, kv: Kv, revision: int) -> None:
-        """A watch has told what a key was at a revision."""
+        """Record a key's state that a watch reported."""
         self._see(kv, revision)
         if kv.mod_revision in self.facts.written:
             self.facts.shown.setdefault(kv.mod_revision, []).append(kv)
 
     def _absent(self) -> None:
-        """What a range did not show was not there; what went in a gap had been there until then."""
+        """Record keys that a complete range omitted as absent, and keys deleted in a gap as present before
+        it.
+        """
         for revision, operations in self.facts.reads.items():
             for operation in operations:
                 answer = operation.result
@@ -304,7 +309,7 @@ class _Observer:
                     self.found[key].add((revision - 1, *_THERE))
 
     def _hear(self, watch: Watch) -> None:
-        """A watch of everything has told all of what happened between its start and the last it heard."""
+        """Record all changes in the gaps that a watch on all keys covered."""
         told, gaps = self.facts.told, self.facts.gaps
         first = watch.start_revision or watch.created_revision + 1
         heard = 0
@@ -322,7 +327,7 @@ class _Observer:
 
 
 def _keys_put(operations: Iterable[Operation]) -> set[str]:
-    """Every key that anybody tried to set."""
+    """Return every key that any operation tried to put."""
     keys: set[str] = set()
     txns: list[Txn] = []
     for operation in operations:

@@ -1,8 +1,8 @@
-"""Who may have made a revision that nobody claims: the unknown operations that fit, the likeliest first.
+"""Find the indeterminate operations that may have created an unclaimed revision, most likely first.
 
-Values occur once, so a revision that somebody saw has mostly one author. Where there is no evidence,
-candidates that a later observation rules out are left out, those that one calls for come first, and requests
-that no one could tell apart count as one.
+Values are unique, so an observed revision usually has one candidate. Without evidence, candidates that a
+later observation rules out are dropped, those that an observation requires come first, and indistinguishable
+requests count as one.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from .etcd_ranges import Store, Version, in_range
 
 __all__ = ["Candidate", "WriteCandidates"]
 
-#: The place of an unknown operation in ``Evidence.unknown`` (None: a stranger), and what it did.
+#: The operation's index in ``Evidence.unknown`` (None: a writer outside the history) and its effects.
 Candidate: TypeAlias = tuple[int | None, Effects]
 
 
 class WriteCandidates:
-    """Finds candidates in a replay under way.
+    """Finds candidate writes during a replay.
 
     Args:
-        after: see ``etcd_replay.replay``.
-        store: as it is just before the revision in question; the replay changes it.
-        used: the operations that have a revision already.
+        after: See ``etcd_replay.replay``.
+        store: The state just before the revision in question. The replay mutates it.
+        used: The operations that already have a revision.
     """
 
     def __init__(
@@ -35,10 +35,10 @@ class WriteCandidates:
     ) -> None:
         self.facts, self.after, self.store, self.used = facts, after, store, used
         self.closed, self.features = header.closed, bool(header.features)
-        self.puts: dict[tuple[str, str, int], list[int]] = {}  # those in a list do the same; see ``_alike``
+        self.puts: dict[tuple[str, str, int], list[int]] = {}  # groups of equivalent puts; see ``_alike``
         self.revokes: dict[int, list[int]] = {}  # by lease
         self.rest: list[int] = []
-        self.writers: dict[tuple[str, str], list[int]] = {}  # by key and value, of what sets one
+        self.writers: dict[tuple[str, str], list[int]] = {}  # operations that put each (key, value)
         self.may_put: set[str] = set()
         self.reserved: dict[tuple[str, str], int] = {}
         self.telling = _telling(facts)
@@ -62,18 +62,18 @@ class WriteCandidates:
             self.rest.append(number)
 
     def _alike(self, put: Operation) -> tuple[str, str, int]:
-        """The same for puts that nobody could tell apart, if nobody saw the key before it changed again."""
+        """Return a key shared by puts that are indistinguishable if overwritten before any read."""
         tells = any(in_range(put.key, *span) for span in self.telling)
         return put.key, str(put.value) if tells else "", put.lease
 
     def of(self, revision: int) -> Iterator[Candidate]:
-        """Who may have made this revision, and what it did."""
+        """Yield the operations that may have created this revision, with their effects."""
         told = self.facts.told.get(revision)
         if told is not None:
             yield from self._as_told(revision, told)
             return
         evidence = self.facts.evidence.get(revision)
-        found: list[tuple[int, int, int, Effects]] = []  # rank, when it became possible, number, effects
+        found: list[tuple[int, int, int, Effects]] = []  # rank, earliest revision, number, effects
         for number in self._possible(revision, evidence):
             effects, _ = execute(self.facts.unknown[number], self.store, revision - 1)
             if not effects or (evidence is not None and not _shows(effects, evidence)):
@@ -84,14 +84,14 @@ class WriteCandidates:
         found.sort(key=lambda item: item[:3])
         called_for = sum(rank == 0 for rank, *_ in found)
         yield from ((number, effects) for _, _, number, effects in found[:called_for])
-        if self.features and evidence is None:  # likelier theirs than an unknown one that nobody noticed
+        if self.features and evidence is None:  # a feature's write is likelier than an unobserved one
             yield None, []
         yield from ((number, effects) for _, _, number, effects in found[called_for:])
         if not self.closed:
             yield from self._strangers(revision, evidence)
 
     def _as_told(self, revision: int, told: dict[str, Version | None]) -> Iterator[Candidate]:
-        """All that happened is known; whoever may have done just that."""
+        """Yield the operations whose effects are exactly the changes that a watch reported."""
         if told:
             sought = {key: None if version is None else version[0] for key, version in told.items()}
             fitting = []
@@ -104,7 +104,7 @@ class WriteCandidates:
             yield None, list(told.items())
 
     def _possible(self, revision: int, evidence: dict[str, str | None] | None) -> Iterator[int]:
-        """Unknown operations that may still be placed here; of those nobody can tell apart, the first."""
+        """Yield the indeterminate operations that can be placed here, one per group of equivalent ones."""
         if evidence is None:
             yield from self._unseen_puts(revision)
             yield from self._free(self.rest, revision)
@@ -117,7 +117,7 @@ class WriteCandidates:
                 return
             yield from self._free(self.rest, revision)
             leases = sorted({self.store[key][4] for key in evidence if key in self.store} - {0})
-        for lease in leases:  # its keys go once, however often that is asked for
+        for lease in leases:  # a lease's keys are deleted once, however many revokes there are
             yield from list(self._free(self.revokes.get(lease, ()), revision))[:1]
 
     def _free(self, numbers: list[int] | tuple[()], revision: int) -> Iterator[int]:
@@ -145,18 +145,21 @@ class WriteCandidates:
                     break
 
     def _spoken_for(self, key: str, value: str) -> bool:
-        """Whether every put of this value left is needed for revisions that show it."""
+        """Return whether all puts of this value are needed for revisions at which it was observed."""
         needed = self.reserved.get((key, value), 0)
         return bool(needed) and len(self.writers[key, value]) <= needed
 
     def _rank(self, key: str, version: Version | None, revision: int) -> int:
-        """0: something observed calls for this change; 1: nothing speaks against it; 2: only if more follows;
-        3: ruled out."""
+        """Rank a change against later observations.
+
+        0: an observation requires it; 1: nothing contradicts it; 2: it needs a further change; 3: it is ruled
+        out.
+        """
         fact = self.facts.next_fact(key, revision)
         if fact is None:
             return 1
         seen_at, create, mod, number = fact
-        if number < 0:  # it was there
+        if number < 0:  # the key is only known to exist
             again = key in self.may_put or self.facts.known_writes(key, revision, seen_at)
             return 3 if version is None and not again else 1
         if version is None:
@@ -179,7 +182,7 @@ class WriteCandidates:
         return 0
 
     def _strangers(self, revision: int, evidence: dict[str, str | None] | None) -> Iterator[Candidate]:
-        """What somebody outside the history may have done: what is in evidence, else an unseen change."""
+        """Yield the possible changes of an external writer: the observed ones, or else unobserved ones."""
         if evidence is not None:
             effects = [
                 (key, None if value is None else self._next(key, value, revision))
@@ -207,7 +210,7 @@ def _shows(effects: Effects, evidence: dict[str, str | None]) -> bool:
 
 
 def _puts(request: Request) -> Iterator[tuple[str, str]]:
-    """The keys that a request may set, and to what; "" when it keeps what was there."""
+    """Yield the (key, value) pairs that a request may put. The value is "" if the put keeps the old one."""
     if request.f == "put":
         yield request.key, "" if request.keep in ("value", "both") else request.value
     elif request.txn is not None:
@@ -216,7 +219,7 @@ def _puts(request: Request) -> Iterator[tuple[str, str]]:
 
 
 def _telling(facts: Evidence) -> frozenset[tuple[str, str]]:
-    """Ranges in which somebody compares values, or keeps them: a later revision tells which there was."""
+    """Return the ranges whose values are compared or kept, so that a later revision reveals them."""
     reads = (operation for part in facts.reads.values() for operation in part)
     requests = [request_of(o) for o in (*facts.unknown, *facts.written.values(), *reads) if o.f != "revoke"]
     spans: set[tuple[str, str]] = set()

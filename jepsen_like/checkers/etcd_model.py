@@ -1,8 +1,8 @@
-"""etcd's keys as a plain model: what a request does to them, and whether its recorded answer is right, whole.
+"""A reference model of etcd's key-value API: apply a request and verify its entire recorded response.
 
-Written from the rules of etcd's API, with nothing of the product in it. The store is a dict from key to
-``Version``; what a request does comes back as values (key and its new version, None for a deletion), so that
-whoever replays a history can take it back. How ranges are shown is in ``etcd_ranges``.
+It follows etcd's API rules and shares no code with the server. The store is a dict from key to ``Version``. A
+request's effects are returned as values (key and new version, None for a deletion), so that a replay can undo
+them. Range semantics are in ``etcd_ranges``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .etcd_ranges import Store, Version, check_get, compare_kvs, matching
 __all__ = ["Effects", "execute", "request_of"]
 
 Effects: TypeAlias = list[tuple[str, Version | None]]
-#: The store as it was at a past revision.
+#: Returns the store at an older revision.
 Past: TypeAlias = Callable[[int], Store]
 
 _NOTHING: Final[Version] = ("", 0, 0, 0, 0)
@@ -26,10 +26,10 @@ _RELATIONS: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "
 
 
 def request_of(operation: Operation) -> Request:
-    """What an operation asks of the keys.
+    """Return the key-value request of an operation.
 
     Raises:
-        ValueError: a put, get, delete or txn it is not, or one without its transaction.
+        ValueError: The operation is not a put, get, delete or txn, or is a txn without a transaction.
     """
     f = operation.f
     if f not in ("put", "get", "delete", "txn"):
@@ -52,14 +52,14 @@ def request_of(operation: Operation) -> Request:
 
 
 def execute(operation: Operation, store: Store, before: int, past: Past | None = None) -> tuple[Effects, str]:
-    """Run an operation in the store as it is at revision ``before``; what it writes makes the next one.
+    """Execute an operation on the store at revision ``before``. Its writes create the next revision.
 
     Args:
-        past: for reads of the past inside a transaction; None: they are not compared.
+        past: Used for historical reads inside a transaction. If None, those reads are not checked.
 
     Returns:
-        Its effects and, in words, how the recorded answer differs: "" when it agrees, or when there is none
-        because the outcome is unknown.
+        The effects, and a description of how the recorded response differs. The description is "" if the
+            response matches or the outcome is indeterminate.
     """
     if operation.f == "revoke":
         return [(key, None) for key in sorted(store) if store[key][4] == operation.lease], ""
@@ -70,7 +70,7 @@ def execute(operation: Operation, store: Store, before: int, past: Past | None =
 
 
 class _Run:
-    """One request under way: its steps see what those before them wrote."""
+    """The execution of one request. Each step sees the writes of earlier steps."""
 
     __slots__ = ("before", "effects", "past", "store")
 
@@ -79,7 +79,7 @@ class _Run:
         self.effects: Effects = []
 
     def step(self, request: Request, answer: Response | None, *, inner: bool) -> str:
-        """Do one step; how its answer differs."""
+        """Execute one step and return how its response differs, or ""."""
         f = request.f
         if f == "txn":
             assert request.txn is not None
@@ -93,7 +93,7 @@ class _Run:
         if not mismatch and inner and answer is not None and answer.revision:
             revision = self.before + bool(self.effects)
             if answer.revision != revision:
-                return f"its {f} tells revision {answer.revision}, it should be {revision}"
+                return f"its {f} returned revision {answer.revision}, expected {revision}"
         return mismatch
 
     def _get(self, request: Request, answer: Response | None, *, inner: bool) -> str:
@@ -125,14 +125,14 @@ class _Run:
         mismatch = ""
         if answer is not None:
             if answer.count >= 0 and answer.count != len(keys):
-                mismatch = f"it deleted {answer.count} keys, it should delete {len(keys)}"
+                mismatch = f"it deleted {answer.count} keys, expected {len(keys)}"
             else:
                 mismatch = compare_kvs(self.store, keys if request.prev_kv else [], answer.kvs)
         self._write([(key, None) for key in keys], inner=inner)
         return mismatch
 
     def _write(self, effects: Effects, *, inner: bool) -> None:
-        if inner and effects:  # there may be steps that see it
+        if inner and effects:  # later steps may read it
             if not self.effects:
                 self.store = dict(self.store)
             for key, version in effects:
@@ -143,15 +143,15 @@ class _Run:
         self.effects += effects
 
     def _branch(self, txn: Txn, answer: Response | None, judged: Store) -> str:
-        """Comparisons, those of nested transactions too, see the store before anything was written."""
+        """Execute a transaction. All comparisons, including nested ones, see the store before any write."""
         holds = all(_holds(comparison, judged) for comparison in txn.compare)
         if answer is not None and answer.succeeded is not holds:
             does = "hold" if holds else "do not hold"
-            return f"its comparisons {does}, it answered succeeded={answer.succeeded}"
+            return f"its comparisons {does}, but it returned succeeded={answer.succeeded}"
         steps = txn.then if holds else txn.otherwise
         answers: tuple[Response | None, ...] = (None,) * len(steps) if answer is None else answer.answers
         if len(answers) != len(steps):
-            return f"it has {len(answers)} answers to {len(steps)} steps"
+            return f"it has {len(answers)} responses for {len(steps)} steps"
         for step, part in zip(steps, answers, strict=True):
             if step.txn is not None:
                 mismatch = self._branch(step.txn, part, judged)
@@ -163,7 +163,7 @@ class _Run:
 
 
 def _holds(comparison: Comparison, store: Store) -> bool:
-    """A missing key has revisions, version and lease 0, and no value that any comparison could hold for."""
+    """Evaluate a comparison. A missing key has revisions, version and lease 0 and fails value comparisons."""
     relation = _RELATIONS.get(comparison.relation)
     if relation is None:
         raise ValueError(f"unknown relation {comparison.relation!r}: need one of {' '.join(_RELATIONS)}")

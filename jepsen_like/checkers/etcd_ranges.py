@@ -1,6 +1,6 @@
-"""How etcd shows a range of keys: which, in what order, how much of each, and whether an answer did so.
+"""Verify range responses against etcd's semantics: filters, order, limit and returned fields.
 
-Keys that are equal in what they are sorted by may come in any order: etcd's sort does not keep one.
+Keys with equal sort values may come in any order, because etcd's sort is not stable.
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ _TARGETS: Final = {"value": 0, "create": 1, "mod": 2, "version": 3}
 
 
 def in_range(key: str, start: str, range_end: str) -> bool:
-    """etcd's ranges: one key when the end is empty, from ``start`` on when it is NUL, else half open."""
+    """Return whether a key is in an etcd range: one key if the end is "", unbounded if NUL, else
+    half-open.
+    """
     if not range_end:
         return key == start
     return key >= start and (range_end == "\0" or key < range_end)
 
 
 def matching(store: Store, key: str, range_end: str) -> list[str]:
-    """The keys of the store in a range, sorted."""
+    """Return the store's keys in a range, sorted."""
     if not range_end:
         return [key] if key in store else []
     if range_end == "\0":
@@ -36,17 +38,19 @@ def matching(store: Store, key: str, range_end: str) -> list[str]:
 
 
 def check_get(store: Store, request: Request, answer: Response) -> str:
-    """How the answer to a get differs from what the store holds, in words; "" when it is right."""
+    """Return how a get's response differs from the store, or "" if it matches."""
     keys = matching(store, request.key, request.range_end)
     if 0 <= answer.count != len(keys):
-        return f"it counts {answer.count} keys, it should count {len(keys)}"
+        return f"it returned count {answer.count}, expected {len(keys)}"
     view = request.view
     if view is None:
-        return "it says that there is more" if answer.more else compare_kvs(store, keys, answer.kvs)
+        return (
+            ("it returned more=true, expected false") if answer.more else compare_kvs(store, keys, answer.kvs)
+        )
     chosen = _chosen(store, keys, view)
     more = 0 < view.limit < len(chosen)
     if answer.more is not more:
-        return f"it says that there is {'' if answer.more else 'no '}more, which is wrong"
+        return f"it wrongly reported that there are {'' if answer.more else 'no '}more keys"
     if more:
         del chosen[view.limit :]
     if view.target not in _TARGETS:
@@ -55,13 +59,13 @@ def check_get(store: Store, request: Request, answer: Response) -> str:
 
 
 def _chosen(store: Store, keys: list[str], view: View) -> list[str]:
-    """The keys that are shown if no limit cuts them off, in order."""
+    """Return the keys of the response in order, before the limit is applied."""
     if view.count_only:
         return []
     bounds = (view.min_mod, view.max_mod, view.min_create, view.max_create)
     if any(bounds):
         keys = [key for key in keys if _within(store[key], view)]
-    elif view.limit and not view.order:  # then the limit comes first, and a target sorts what it left
+    elif view.limit and not view.order:  # etcd applies the limit first and then sorts the remainder
         keys = keys[: view.limit + 1]
     if view.target in _TARGETS:
         place = _TARGETS[view.target]
@@ -80,14 +84,14 @@ def _within(version: Version, view: View) -> bool:
 
 
 def _compare_sorted(store: Store, keys: list[str], kvs: tuple[Kv, ...], view: View) -> str:
-    """Compare what may be in any order among equals; at a limit any of the last equals may be shown."""
+    """Compare sorted results, allowing any order among ties, including ties cut off by the limit."""
     if len(kvs) != len(keys):
-        return f"it shows {len(kvs)} keys, it should show {len(keys)}"
+        return f"it returned {len(kvs)} keys, expected {len(keys)}"
     place, seen = _TARGETS[view.target], set[str]()
     for wanted, kv in zip(keys, kvs, strict=True):
         version = store.get(kv.key)
         if version is None or kv.key in seen or version[place] != store[wanted][place]:
-            return f"by {view.target}, it shows {kv.key!r} where {wanted!r} or an equal should be"
+            return f"sorted by {view.target}, it returned {kv.key!r}, expected {wanted!r} or a tie"
         seen.add(kv.key)
         if mismatch := _compare(kv, version, keys_only=view.keys_only):
             return mismatch
@@ -95,17 +99,17 @@ def _compare_sorted(store: Store, keys: list[str], kvs: tuple[Kv, ...], view: Vi
 
 
 def compare_kvs(store: Store, keys: list[str], kvs: tuple[Kv, ...], *, keys_only: bool = False) -> str:
-    """How a list of keys differs from these keys of the store, in this order."""
+    """Return how ``kvs`` differs from these keys of the store in this order, or ""."""
     for key, kv in zip(keys, kvs, strict=False):
         if kv.key != key:
-            return f"it shows {kv.key!r} where {key!r} should be"
+            return f"it returned {kv.key!r}, expected {key!r}"
         if mismatch := _compare(kv, store[key], keys_only=keys_only):
             return mismatch
     if len(kvs) > len(keys):
         extra = kvs[len(keys)]
-        return f"it shows {extra.key!r} as {_text_of_kv(extra)}, it should not"
+        return f"it returned unexpected key {extra.key!r} as {_text_of_kv(extra)}"
     if len(kvs) < len(keys):
-        return f"it does not show {keys[len(kvs)]!r}, which should be {text_of(store[keys[len(kvs)]])}"
+        return f"it omitted {keys[len(kvs)]!r}, expected {text_of(store[keys[len(kvs)]])}"
     return ""
 
 
@@ -119,11 +123,11 @@ def _compare(kv: Kv, version: Version, *, keys_only: bool) -> str:
     ):  # fmt: skip
         return ""
     wanted = text_of((value, create, mod, number, lease))
-    return f"it shows {kv.key!r} as {_text_of_kv(kv)}, it should be {wanted}"
+    return f"it returned {kv.key!r} as {_text_of_kv(kv)}, expected {wanted}"
 
 
 def text_of(version: Version | None) -> str:
-    """A key's state for a reader."""
+    """Format a key's state for a message."""
     if version is None:
         return "no such key"
     value, create, mod, number, lease = version

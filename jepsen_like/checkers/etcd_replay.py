@@ -1,14 +1,14 @@
-"""Replay a store in the order of its revisions, and search for who made the revisions that nobody claims.
+"""Replay a history in revision order, with a backtracking search for the writers of unclaimed revisions.
 
-Answered writes stand at their revisions; every answer is compared with the replayed store. A revision in a
-gap was made by an operation whose outcome is unknown, each used once and only if nothing that returned
-before its invocation saw that revision or a later one. Mostly a watch has told what it did, or somebody saw a
-key with that revision, and there is one candidate (``etcd_authors``). Where there is more than one the
-likeliest is tried first, and going back undoes the replay to the last choice. In a store that is not closed,
-strangers may fill gaps, too; with features in it, those in which nothing happened to the history's own keys.
+Acknowledged writes are applied at their revisions, and every response is compared with the replayed store. A
+gap revision must come from an indeterminate operation. Each such operation is used at most once, and only if
+nothing that returned before its invocation saw that revision or a later one. Usually a watch event or a read
+identifies a single candidate (``etcd_indeterminate``). Otherwise the most likely one is tried first, and
+backtracking undoes the replay to the last choice. If the store is not closed, external writers may also fill
+gaps. Feature workloads may fill gaps in which the history's own keys did not change.
 
-Revisions left of the last one seen need no search: an unknown operation that nobody noticed may have
-happened later, or never.
+Revisions after the last observed one need no search: an unobserved indeterminate operation may take effect
+later, or never.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ __all__ = ["Replay", "replay"]
 
 
 class Replay(msgspec.Struct, frozen=True):
-    """The outcome: one of ``limit`` (unknown, in words) and ``contradiction`` is set, or neither (valid).
+    """The result of a replay: ``limit`` is set (unknown), ``contradiction`` is set (invalid), or neither.
 
-    ``order`` says which unknown operation made each gap's revision (None: a stranger).
+    ``order`` maps each gap revision to the indeterminate operation that created it (None: an external
+    writer).
     """
 
     contradiction: Contradiction | None = None
@@ -44,16 +45,16 @@ def replay(
     """Replay the whole history.
 
     Args:
-        after: for each unknown operation (by position in ``facts.unknown``) the highest revision that had
-            been seen when it was invoked; it can only have made a later one.
-        header: says who else wrote.
-        failed: operations that claim to have had no effect, to name the culprit if one had.
+        after: For each indeterminate operation (by index in ``facts.unknown``), the highest revision seen
+            before its invocation. It can only have created a later revision.
+        header: Specifies which other writers exist.
+        failed: Operations that reported a definite failure; used to name one that took effect anyway.
     """
     return _Replayer(facts, after, header, meter, failed).run()
 
 
 class _Choice:
-    """A gap at which something was chosen: what is left to try and how to take it back."""
+    """A choice point at a gap: the remaining candidates and the position in the undo log."""
 
     __slots__ = ("candidates", "chosen", "revision", "undo")
 
@@ -70,9 +71,9 @@ class _Replayer:
     ) -> None:
         self.facts, self.meter, self.failed = facts, meter, failed
         self.store: Store = {}
-        self.undo: list[tuple[int, str, Version | None]] = []  # revision, key, what it was before
+        self.undo: list[tuple[int, str, Version | None]] = []  # revision, key, previous version
         self.choices: list[_Choice] = []
-        self.used: dict[int, int] = {}  # unknown operation -> revision
+        self.used: dict[int, int] = {}  # indeterminate operation -> revision
         self.deepest: Contradiction | None = None
         self.authors = WriteCandidates(facts, after, header, self.store, self.used)
 
@@ -99,7 +100,7 @@ class _Replayer:
             revision = back
 
     def _forward(self, revision: int) -> Contradiction | None:
-        """Replay from a revision to the end, choosing at gaps; the first contradiction, or None."""
+        """Replay from a revision to the end, choosing at gaps. Return the first contradiction, or None."""
         facts, store, undo = self.facts, self.store, self.undo
         written, reads = facts.written, facts.reads
         for current in range(revision, facts.last + 1):
@@ -127,11 +128,11 @@ class _Replayer:
         return None
 
     def _told_otherwise(self, revision: int) -> Contradiction | None:
-        """Watches tell since when a key is there, and so what was done in gaps before."""
+        """Compare the create revisions and versions in watch events, which constrain earlier gaps."""
         for kv in self.facts.shown[revision]:
             now = self.store.get(kv.key)
             if now is None or (now[1], now[3]) != (kv.create_revision, kv.version):
-                reason = f"a watch was told another {kv.key!r} at revision {revision}"
+                reason = f"a watch reported a different state of {kv.key!r} at revision {revision}"
                 return Contradiction(reason, (self.facts.written[revision],), revision)
         return None
 
@@ -145,7 +146,7 @@ class _Replayer:
         return None
 
     def _past(self, revision: int) -> Store:
-        """The store as it was then."""
+        """Return the store at an older revision."""
         store = dict(self.store)
         for changed, key, before in reversed(self.undo):
             if changed <= revision:
@@ -165,7 +166,7 @@ class _Replayer:
                 self.store[key] = version
 
     def _back(self, failed_at: int) -> int | None:
-        """Undo to the last choice with an alternative; the revision to go on from, None if there is none."""
+        """Backtrack to the last choice with an alternative. Return the revision to resume at, or None."""
         while self.choices:
             choice = self.choices[-1]
             self.meter.steps += failed_at - choice.revision + 1
@@ -183,7 +184,7 @@ class _Replayer:
                 if wrong is None:
                     return choice.revision + 1
                 if self.meter.exceeded() is not None:
-                    return choice.revision + 1  # the caller looks at the limits and stops
+                    return choice.revision + 1  # the caller checks the limits and stops
                 continue
             self.choices.pop()
         return None
@@ -206,10 +207,10 @@ class _Replayer:
             return True
         return False
 
-    # -- what is wrong, in words ----------------------------------------------------------------------
+    # -- failure messages -----------------------------------------------------------------------------
 
     def _is_passed(self, revision: int) -> bool:
-        """The replay has come further before: nobody asks what is wrong here, and to say it takes long."""
+        """Return whether an earlier attempt got further, so that the costly message will not be needed."""
         return self.deepest is not None and revision <= self.deepest.revision
 
     def _mismatch(self, operation: Operation, revision: int, mismatch: str) -> Contradiction:
@@ -227,28 +228,28 @@ class _Replayer:
 
     def _nobody(self, revision: int) -> Contradiction:
         if self._is_passed(revision):
-            return Contradiction("nobody", (), revision)
+            return Contradiction("unexplained gap", (), revision)
         evidence = self.facts.evidence.get(revision)
         if not evidence:
             return Contradiction(
-                f"nobody can have made revision {revision}", self._around(revision), revision
+                f"no operation can have created revision {revision}", self._around(revision), revision
             )
         key, value = next(iter(sorted(evidence.items())))
         did = f"deleted {key!r}" if value is None else f"put {value!r} into {key!r}"
         everybody = (*self.failed, *self.facts.unknown, *self.facts.written.values())
         authors = tuple(o for o in everybody if _may_have_put(o, key, value))[:2]
-        why = "nobody can have done it"
+        why = "no operation can have done that"
         if authors and authors[0].outcome == "fail":
-            why = "whoever tried was told that it did not happen"
+            why = "the operation that tried it reported a definite failure"
         now = text_of(self.store.get(key))
         return Contradiction(
-            f"revision {revision} {did}, but {why} (before it: {now})",
+            f"revision {revision} {did}, but {why} (previous state: {now})",
             (*authors, *self._around(revision)),
             revision,
         )
 
     def _around(self, revision: int) -> tuple[Operation, ...]:
-        """The operations that make the gap visible: the writes beside it and who saw it."""
+        """Return the operations that reveal a gap: the adjacent writes and a read that observed it."""
         found = [self.facts.written.get(revision - 1), self.facts.written.get(revision + 1)]
         readers = [
             o

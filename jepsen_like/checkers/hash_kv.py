@@ -1,6 +1,6 @@
-"""All members have the same hash of the same revisions: etcd's HashKV, asked of each.
+"""Check that all members return the same HashKV for the same revisions.
 
-A hash speaks for what is between a compaction and a revision, so two that name the same pair must be equal.
+A hash covers the range from a compaction revision to a revision, so hashes of the same range must be equal.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ __all__ = ["check_hashes"]
 
 
 def check_hashes(history: History) -> Verdict:
-    """Compare all hashes of a history; of one member, too, at different times."""
+    """Compare all hashes in a history, including those of one member at different times."""
     seen: dict[tuple[int, object], Operation] = {}
     asked = [o for o in history.operations if o.f == "hash" and isinstance(o.result, tuple)]
     for place, operation in enumerate(asked):
@@ -22,8 +22,8 @@ def check_hashes(history: History) -> Verdict:
         assert isinstance(other.result, tuple)
         if other.result[0] != found:
             reason = (
-                f"the keys of {operation.member} at revision {operation.at} have the hash {found}, those of "
-                f"{other.member} {other.result[0]}, both compacted at {compacted}"
+                f"hash mismatch at revision {operation.at}: {operation.member} has {found}, "
+                f"{other.member} has {other.result[0]}, both compacted at {compacted}"
             )
             return Verdict(
                 verdict="invalid", checker="hashes", reason=reason, core=(other, operation),

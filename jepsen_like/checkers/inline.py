@@ -1,4 +1,4 @@
-"""Features judge each answer themselves (``workloads.features``): what they found wrong is the verdict."""
+"""Derive a verdict from feature workloads (``workloads.features``), which check their responses inline."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ __all__ = ["check_features", "is_features"]
 
 
 def is_features(operation: Operation) -> bool:
-    """Whether it is a feature's, and not about the keys that the other checkers know."""
+    """Return whether the operation belongs to a feature workload, which the other checkers ignore."""
     return "." in operation.f
 
 
 def check_features(history: History) -> Verdict:
-    """Invalid with the first thing that a feature found wrong; unknown when one has judged nothing."""
+    """Return invalid with the first anomaly, or unknown if a feature workload checked nothing."""
     mine = sorted(filter(is_features, history.operations), key=lambda operation: operation.invoke)
     total = len(mine)
     judged = dict.fromkeys(history.header.features, 0)
@@ -34,6 +34,6 @@ def check_features(history: History) -> Verdict:
             judged[kind] = judged.get(kind, 0) + operation.value
     idle = [kind for kind, count in judged.items() if not count]
     if idle:
-        reason = f"the run was too short to judge anything of its features {', '.join(idle)}"
+        reason = f"the run was too short to check these features: {', '.join(idle)}"
         return Verdict(verdict="unknown", checker="features", reason=reason, total=total)
     return Verdict(verdict="valid", checker="features", checked=total, total=total)

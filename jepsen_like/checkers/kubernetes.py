@@ -1,8 +1,8 @@
-"""What servers need not tell Kubernetes, put in: kine, for one, says version 0 of every key.
+"""Fill in the fields that Kubernetes does not need. For example, kine reports version 0 for every key.
 
-The version of a key is how often it was put since it was created. So it follows from the revisions that
-anybody was told of, if somebody watched all the time; the checkers then need not know of such servers. Of a
-deletion only the key and the revision are looked at.
+A key's version is the number of puts since its creation. If a watch ran throughout, it can be derived from
+the observed revisions, so the checkers need no special case for such servers. Only the key and the revision
+of a deletion are checked.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["as_etcd_tells"]
 
 
 def as_etcd_tells(history: History) -> History:
-    """The history with versions where the server has told 0, and without what deletions need not tell."""
+    """Return the history with zero versions filled in and the optional fields of deletions cleared."""
     revisions: defaultdict[str, set[int]] = defaultdict(set)
     for kv in _told(history):
         revisions[kv.key] |= {kv.create_revision, kv.mod_revision} if kv.create_revision else set()
@@ -58,7 +58,7 @@ def as_etcd_tells(history: History) -> History:
 
 
 def _told(history: History) -> Iterator[Kv]:
-    """Every key as anybody was shown it."""
+    """Yield every key state that a response or a watch event contains."""
     answers = [one.result for one in history.operations if isinstance(one.result, Response)]
     while answers:
         answer = answers.pop()
@@ -74,7 +74,7 @@ def _told(history: History) -> Iterator[Kv]:
 
 
 def _put(operation: Operation) -> Iterator[str]:
-    """The keys that an answered operation has put."""
+    """Yield the keys that a completed operation put."""
     answer = operation.result
     if not isinstance(answer, Response):
         return

@@ -1,14 +1,14 @@
-"""What a lease promises: its key lives while it is renewed, and goes when it is not.
+"""Check that a leased key exists while the lease is renewed and expires when it is not.
 
-Not early: a renewal that was answered at or after the time t0 keeps the lease for its time to live; nobody
-may see its key deleted before that, unless it was revoked on purpose. Not late: once the cluster is healed
-a lease that nobody renews is gone after its time to live and a bound; a new leader may start the time anew,
-once. With checkpoints (``Header.handover_seconds``) a change of leader costs that much and no more.
+No early expiry: an acknowledged renewal invoked at t0 keeps the lease until t0 + TTL. No client may see its
+key deleted earlier, unless the lease was revoked. No late expiry: after the cluster is healed, a lease that
+is not renewed expires within its TTL plus a bound. A new leader may restart the TTL once. With checkpoints, a
+leader change adds at most ``Header.handover_seconds``.
 
-Times are true ones, while members measure with their own clocks; ``Header.fast_clocks`` is the share by
-which those may run fast. Clocks that leap make the first promise void.
+The history records true time, but members use their own clocks. ``Header.fast_clocks`` is the fraction by
+which those may run fast. Clock jumps void the first guarantee.
 
-Source: etcd's lease documentation; Jepsen's analysis of etcd 3.4.3 for what leases do not promise.
+Source: etcd's lease documentation; Jepsen's analysis of etcd 3.4.3 for what leases do not guarantee.
 """
 
 from __future__ import annotations
@@ -24,21 +24,22 @@ _SECOND = 1_000_000_000
 
 
 class _Lease(msgspec.Struct):
-    """One lease as its holder saw it; times in ns."""
+    """One lease as its holder observed it. Operation times are in ns."""
 
     ttl: int
     grant: Operation
-    renewals: list[Operation]  # answered: the lease lived
+    renewals: list[Operation]  # acknowledged, so the lease was alive
     attempts: list[Operation]  # any that may have reached a leader
     revoked: int | None = None
     key: str = ""
 
 
 def check_leases(history: History, *, bound_seconds: float = 3.0) -> Verdict:
-    """Check the leases of a history; deletions are seen by its watches, survivors by its reads.
+    """Check the leases of a history. Watches reveal deletions, and reads reveal surviving keys.
 
     Args:
-        bound_seconds: how late a healed cluster may be, >= 0. Without ``header.healed`` nothing is late.
+        bound_seconds: Allowed expiry delay in a healed cluster, >= 0. Late expiry is checked only if
+            ``header.healed`` is set.
     """
     leases = _leases(history)
     broken = _early(history, leases, history.header.fast_clocks) or _late(history, leases, bound_seconds)
@@ -75,7 +76,9 @@ def _leases(history: History) -> dict[int, _Lease]:
 
 
 def _on_purpose(operation: Operation) -> bool:
-    """Whether a client asked: the expiry that every lease may come to is noted without an error."""
+    """Return whether a client sent this revoke. A possible expiry is recorded as a revoke without an
+    error.
+    """
     return operation.outcome == "ok" or bool(operation.error)
 
 
@@ -95,15 +98,17 @@ def _early(history: History, leases: dict[int, _Lease], slack: float) -> _Broken
                     if renewal.returned < batch.time < lives:
                         early = (lives - batch.time) / _SECOND
                         return (
-                            f"the key {event.kv.key!r} was seen deleted {early:.3f} s before its lease of "
-                            f"{lease.ttl} s could end",
+                            f"the key {event.kv.key!r} was deleted {early:.3f} s before its lease of "
+                            f"{lease.ttl} s could expire",
                             (lease.grant, renewal),
                         )
     return None
 
 
 def _counted(header: Header, last: int, wait: int) -> int:
-    """When leaders have counted ``wait`` since ``last``, each but for what taking office may have cost."""
+    """Return the time at which leaders have counted ``wait`` ns since ``last``, allowing for each
+    handover.
+    """
     cost = int(header.handover_seconds * _SECOND)
     begin, left = last, wait
     for office in header.offices:
@@ -135,8 +140,8 @@ def _late(history: History, leases: dict[int, _Lease], bound_seconds: float) -> 
             if read.invoke > end:
                 late = (read.invoke - end) / _SECOND
                 return (
-                    f"the key {kv.key!r} was still there {late:.3f} s after its lease of {lease.ttl} s "
-                    f"and the bound of {bound_seconds:g} s had passed",
+                    f"the key {kv.key!r} still existed {late:.3f} s after its lease of {lease.ttl} s and "
+                    f"the bound of {bound_seconds:g} s had passed",
                     (lease.grant, lease.attempts[-1], read),
                 )
     return None

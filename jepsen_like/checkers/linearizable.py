@@ -1,9 +1,9 @@
-"""The linearizability check of a whole history: partition, search, and explain what failed.
+"""Check a whole history for linearizability: partition it, search each partition, and explain a failure.
 
-Partitions are independent, so each is searched alone. When one is invalid its smallest failing core is
-sought. Only steps that weaken a history are taken, so that a core which is invalid proves the whole history
-invalid: cut it at the first return that cannot be explained; leave out reads; let a write whose return
-mattered to nobody happen at any later time, or never; leave out writes that no operation left can see.
+Partitions are independent and are searched separately. An invalid one is reduced to a minimal failing core.
+Every reduction only weakens the history, so an invalid core proves that the whole history is invalid. The
+reductions are: cut at the first return that cannot be linearized; drop reads; make a write indeterminate if
+its return is not needed; drop writes that no remaining operation can observe.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ def check_linearizable(
     """Check a history against a model.
 
     Args:
-        operations: the whole history, in any order.
-        limits: for all partitions together; the core has a tenth of the steps for itself.
-        core: look for the smallest failing core when the verdict is invalid.
+        operations: The whole history, in any order.
+        limits: Shared by all partitions. Minimizing the core gets an additional 10% of the steps.
+        core: Whether to minimize the failing core of an invalid history.
 
     Raises:
-        ValueError: the model does not understand an operation.
+        ValueError: The model does not support an operation.
     """
     limits = limits or Limits()
     everything = list(operations)
@@ -96,11 +96,13 @@ def _reason(part: Sequence[Operation], frontier: int, model: Model, key: str) ->
     asked = "" if last.value is None else f" {last.value!r}"
     where = f" on key {key!r}" if key else ""
     what = f"{last.f}{asked}{answer}{where} of process {last.process}"
-    return f"no order explains the {what} that returned at {frontier}"
+    return f"cannot linearize the {what} that returned at {frontier}"
 
 
 def _cut(part: Sequence[Operation], frontier: int, model: Model) -> list[Operation]:
-    """The history up to and including the return at ``frontier``: what returned later is open."""
+    """Return the history through the return at ``frontier``. Writes that return later become
+    indeterminate.
+    """
     cut: list[Operation] = []
     for operation in part:
         if operation.invoke >= frontier:
@@ -118,9 +120,9 @@ def _opened(operation: Operation) -> Operation:
 
 
 def shrink(failing: Sequence[Operation], model: Model, limits: Limits | None = None) -> list[Operation]:
-    """A sub-history of one invalid partition, weaker and still invalid, from which nothing more can go.
+    """Return a minimal invalid sub-history of one invalid partition.
 
-    Within a tenth of the limits' steps; when they run out, the smallest found so far.
+    Uses at most 10% of the step limit, and returns the smallest history found so far when that runs out.
     """
     limits = limits or Limits()
     allowed = Budget(
@@ -141,7 +143,7 @@ def shrink(failing: Sequence[Operation], model: Model, limits: Limits | None = N
 
 
 def _without(current: list[Operation], model: Model, still_invalid: _Test) -> list[Operation]:
-    """Leave out as many reads and unseen writes as possible: halves first, then single ones."""
+    """Drop as many reads and unobserved writes as possible: halves first, down to single operations."""
     size = max(len(current) // 2, 1)
     while True:
         position, changed = 0, False
@@ -158,7 +160,7 @@ def _without(current: list[Operation], model: Model, still_invalid: _Test) -> li
 
 
 def _loosened(current: list[Operation], model: Model, still_invalid: _Test) -> list[Operation]:
-    """Take the return from every write whose return is not needed for the contradiction."""
+    """Make every write indeterminate whose return is not needed for the contradiction."""
     for position, operation in enumerate(current):
         if operation.returned is None or model.observes(operation):
             continue

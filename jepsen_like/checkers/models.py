@@ -1,9 +1,8 @@
-"""What the objects of a history should do, one operation at a time.
+"""Sequential specifications of the objects in a history.
 
-A model is a state machine over hashable states: ``step`` says whether an operation with its recorded answer
-may happen in a state, and what state follows. Operations on different partitions are independent, so each
-is checked alone. An operation whose outcome is unknown has no answer to compare: ``step`` treats it as a
-write whose answer was lost.
+A model is a state machine over hashable states. ``step`` decides whether an operation with its recorded
+result is legal in a state, and returns the next state. Partitions are independent and are checked separately.
+An indeterminate operation has no result to compare: ``step`` treats it as a write whose response was lost.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ State: TypeAlias = Hashable
 
 
 class Impossible:
-    """The type of ``IMPOSSIBLE``: no state can follow."""
+    """The type of ``IMPOSSIBLE``, the result of an illegal step."""
 
     def __repr__(self) -> str:
         return "IMPOSSIBLE"
@@ -29,7 +28,7 @@ IMPOSSIBLE: Final = Impossible()
 
 
 class Model(Protocol):
-    """One kind of object. Stateless: the same instance checks any number of histories."""
+    """The specification of one kind of object. Stateless: one instance can check any number of histories."""
 
     @property
     def name(self) -> str: ...
@@ -41,17 +40,16 @@ class Model(Protocol):
         """Raise ``ValueError`` unless the model understands the operation, with its value and result."""
 
     def initial(self) -> State:
-        """The state of a partition before its first operation."""
+        """Return the state of a partition before its first operation."""
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
         """Return the state after a validated operation, or IMPOSSIBLE if its result contradicts ``state``."""
 
     def observes(self, operation: Operation) -> bool:
-        """Whether the operation never changes the state, whatever it is: leaving it out weakens a history."""
+        """Return whether the operation is read-only in every state, so that dropping it weakens a history."""
 
     def unseen(self, operation: Operation, others: list[Operation]) -> bool:
-        """Whether leaving out this write cannot make the history of ``others`` invalid: none of them can
-        tell whether it happened."""
+        """Return whether none of ``others`` can observe this write, so that dropping it keeps them valid."""
 
 
 def _require_plain(model: Model, operation: Operation) -> None:
@@ -76,7 +74,7 @@ def _state(value: Value | Result) -> State:
 
 
 class Register:
-    """One value: read and write. It holds ``initial`` before the first write."""
+    """A read/write register. It holds ``initial`` before the first write."""
 
     name = "register"
     operations: tuple[str, ...] = ("read", "write")
@@ -106,7 +104,7 @@ class Register:
 
 
 class CasRegister(Register):
-    """A register with compare-and-set. A cas that answered False saw another value than it expected."""
+    """A register with compare-and-set. A cas that returned False saw a value other than the expected one."""
 
     name = "cas-register"
     operations = ("read", "write", "cas")
@@ -134,7 +132,7 @@ class CasRegister(Register):
     def _looks_for(self, other: Operation, value: Value) -> bool:
         if other.f != "cas":
             return super()._looks_for(other, value)
-        # A refused cas would notice the value beneath the write that is left out.
+        # A failed cas would observe the value that the dropped write overwrote.
         return other.result is False or _pair(other)[0] == _state(value)
 
 
@@ -146,7 +144,7 @@ def _pair(operation: Operation) -> tuple[Scalar, Scalar]:
 
 
 class KeyValue:
-    """A string by key: put, append and get. A key that nobody wrote holds the empty string."""
+    """A map of strings with put, append and get. An unwritten key holds the empty string."""
 
     name = "kv"
     operations = ("put", "append", "get")

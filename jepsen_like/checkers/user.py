@@ -1,4 +1,4 @@
-"""Workloads of users judge themselves: what they complained about is the verdict."""
+"""Derive a verdict from a user workload, which checks its own results."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["check_own"]
 
 
 def check_own(history: History) -> Verdict:
-    """Invalid with the first complaint; unknown unless the last check was made and answered."""
+    """Return invalid with the first reported anomaly, or unknown if the final check did not complete."""
     operations = sorted(history.operations, key=lambda operation: operation.invoke)
     total = len(operations)
     for place, operation in enumerate(operations):
@@ -19,5 +19,5 @@ def check_own(history: History) -> Verdict:
                 verdict="invalid", checker="own", reason=reason, core=(operation,), checked=place, total=total
             )
     if not any(operation.f == "check" and operation.outcome == "ok" for operation in operations):
-        return Verdict(verdict="unknown", checker="own", reason="check(db) got no answer", total=total)
+        return Verdict(verdict="unknown", checker="own", reason="check(db) did not complete", total=total)
     return Verdict(verdict="valid", checker="own", checked=total, total=total)

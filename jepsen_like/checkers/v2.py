@@ -1,12 +1,11 @@
-"""What API 2 promises, checked by its indexes: every change has one, and they are the order of all changes.
+"""Check the guarantees of the v2 API using its indexes, which totally order all changes.
 
-Calls: an answer's index is at least that of every answer that was there before the call began; so is the
-index of a write, and it is larger. A read through a quorum sees the last change of the key up to its own
-index. Together this is linearizability. Watches: what is told begins where it was asked for, rises, and
-leaves out nothing that is known to have happened in between. Time: a key with a TTL is not gone before it,
-and once everything is healed it does not stay for longer than an election on top.
+Operations: a response's index is at least that of every response that preceded the invocation, and higher for
+a write. A quorum read sees the key's last change up to its own index. Together, these imply linearizability.
+Watches: events start at the requested index, ascend, and omit no known change. TTLs: a key does not expire
+early, and in a healed cluster it expires at most one election late.
 
-Times are true ones; what clocks that run fast, or leap, make void is as in ``lease``.
+The history records true time. Fast or jumping clocks weaken the guarantees as described in ``lease``.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ class _Change(msgspec.Struct, frozen=True):
     """A change of a key that is known to have happened."""
 
     index: int
-    value: str | None  # None: the key was gone after it
+    value: str | None  # None: the change removed the key
     source: Operation
 
 
@@ -44,10 +43,11 @@ def validate_v2(operation: Operation) -> None:
 
 
 def check_v2(history: History, *, bound_seconds: float = 4.0) -> Verdict:
-    """Check a history of API 2.
+    """Check a v2 API history.
 
     Args:
-        bound_seconds: how long a key may outlive its TTL in a healed cluster: an election and its detection.
+        bound_seconds: How long a key may outlive its TTL in a healed cluster: failure detection plus an
+            election.
     """
     calls = [one for one in history.operations if one.outcome == "ok" and isinstance(one.result, Response)]
     calls.sort(key=lambda one: one.invoke)
@@ -75,7 +75,7 @@ def _told(operation: Operation) -> Response:
 
 
 def _changes(calls: Iterable[Operation]) -> dict[str, dict[int, _Change]]:
-    """By key and index, what writes were told that they have done."""
+    """Return the changes of acknowledged writes, by key and index."""
     found: dict[str, dict[int, _Change]] = {}
     for call in calls:
         if call.f != "get":
@@ -86,7 +86,7 @@ def _changes(calls: Iterable[Operation]) -> dict[str, dict[int, _Change]]:
 
 
 def _going_back(calls: list[Operation]) -> Iterator[_Broken]:
-    """Answers whose index is older than one that was there before the call."""
+    """Yield the responses whose index is lower than one returned before their invocation."""
     answered = sorted(calls, key=lambda one: one.returned or 0)
     newest: Operation | None = None
     place = 0
@@ -95,11 +95,11 @@ def _going_back(calls: list[Operation]) -> Iterator[_Broken]:
             if newest is None or _told(answered[place]).revision > _told(newest).revision:
                 newest = answered[place]
             place += 1
-        index = _told(call).revision - (call.f != "get")  # a write's own change is new
+        index = _told(call).revision - (call.f != "get")  # a write must create a new index
         if newest is not None and index < _told(newest).revision:
             yield (
-                f"a {call.f} of {call.key!r} was told index {_told(call).revision}, though"
-                f" {_told(newest).revision} had been told before it began",
+                f"a {call.f} of {call.key!r} returned index {_told(call).revision}, but index "
+                f"{_told(newest).revision} had been returned before it was invoked",
                 (newest, call),
             )
 
@@ -107,10 +107,9 @@ def _going_back(calls: list[Operation]) -> Iterator[_Broken]:
 def _wrong_reads(
     calls: list[Operation], changes: dict[str, dict[int, _Change]], lost: list[Operation]
 ) -> Iterator[_Broken]:
-    """Reads that do not see the last change up to their index.
+    """Yield the reads that do not see the last change up to their index.
 
-    Keys that run out may be gone at any time, and so may those that somebody tried to delete: ``lost`` are
-    the deletions without an answer.
+    A key may be absent at any time if it has a TTL or an indeterminate deletion (``lost``).
     """
     for call in calls:
         if call.f != "get":
@@ -132,8 +131,8 @@ def _wrong_reads(
             if since < change.index <= answer.revision and change.value is not None:
                 what = "as absent" if seen is None else f"with index {seen.mod_revision}"
                 yield (
-                    f"at index {answer.revision} {call.key!r} was seen {what}, and not its change at index"
-                    f" {change.index}",
+                    f"a read at index {answer.revision} saw {call.key!r} {what} and missed its change at "
+                    f"index {change.index}",
                     (change.source, call),
                 )
 
@@ -143,7 +142,7 @@ def _last_deletion(known: dict[int, _Change], index: int) -> int:
 
 
 def _missed(watches: Iterable[Watch], changes: dict[str, dict[int, _Change]]) -> Iterator[_Broken]:
-    """Changes that a watch has passed over, told twice or told wrongly."""
+    """Yield the changes that a watch skipped, repeated or reordered."""
     for watch in watches:
         told: dict[int, Kv] = {}
         last = (watch.start_revision or watch.created_revision + 1) - 1
@@ -151,25 +150,25 @@ def _missed(watches: Iterable[Watch], changes: dict[str, dict[int, _Change]]) ->
         for batch in watch.batches:
             for event in batch.events:
                 if event.kv.mod_revision <= last:
-                    yield f"a watch was told index {event.kv.mod_revision} after {last}", ()
+                    yield f"a watch received index {event.kv.mod_revision} after {last}", ()
                 last = event.kv.mod_revision
                 told[last] = event.kv
         for key, known in changes.items():
             for change in known.values() if key.startswith(f"{watch.key}/") else ():
                 if first <= change.index <= last and told.get(change.index) is None:
                     yield (
-                        f"a watch from index {first} to {last} was not told of the change of {key!r} at"
-                        f" {change.index}",
+                        f"a watch from index {first} to {last} missed the change of {key!r} at "
+                        f"{change.index}",
                         (change.source,),
                     )
 
 
 def _out_of_time(history: History, calls: list[Operation], bound_seconds: float) -> Iterator[_Broken]:
-    """Keys that were gone before their TTL, or stayed for too long after it."""
+    """Yield the keys that expired before their TTL or too long after it."""
     header = history.header
     if header.fast_clocks >= 1:
         return
-    attempts: dict[str, list[Operation]] = {}  # of giving a key a TTL, successful or not
+    attempts: dict[str, list[Operation]] = {}  # attempts to set a TTL that may have succeeded
     for one in history.operations:
         if one.lease and one.outcome != "fail":
             attempts.setdefault(one.key, []).append(one)
@@ -185,13 +184,13 @@ def _out_of_time(history: History, calls: list[Operation], bound_seconds: float)
             )
             if header.healed and call.invoke > end:
                 late = (call.invoke - end) / _SECOND
-                reason = f"{call.key!r} was still there {late:.3f} s after its time and the bound"
+                reason = f"{call.key!r} still existed {late:.3f} s after its TTL and the bound had passed"
                 yield reason, (*given, call)
             continue
         before = [one for one in given if one.returned is not None and one.returned < call.invoke]
-        if before:  # what has no answer may have given it less time
+        if before:  # an indeterminate write may have set a shorter TTL
             last = [before[-1], *(one for one in given if one.returned is None)]
             lives = min(one.invoke + int(one.lease * _SECOND * (1 - header.fast_clocks)) for one in last)
             if call.returned < lives:
                 early = (lives - call.returned) / _SECOND
-                yield f"{call.key!r} was gone {early:.3f} s before its time", (before[-1], call)
+                yield f"{call.key!r} expired {early:.3f} s before its TTL", (before[-1], call)

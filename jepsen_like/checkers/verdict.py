@@ -1,9 +1,8 @@
-"""Verdicts and limits: how every checker answers, and how much it may spend.
+"""Verdicts and resource limits, shared by all checkers.
 
-A verdict is valid, invalid or unknown, with the reason in words. An invalid one names the smallest failing
-core that was found and how much of the history was fine before it. A checker stops at its limits, always,
-and then says unknown. Time enters through a clock that the caller passes in, so a checker is a function of
-its arguments when it is given none.
+A verdict is valid, invalid or unknown, with a reason. An invalid verdict includes the smallest failing core
+found and the length of the valid prefix. A checker that reaches a limit always stops and returns unknown. The
+caller passes in the clock, so a checker without one is deterministic.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ EXIT_CODES: dict[str, int] = {"valid": 0, "invalid": 1, "unknown": 2}
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """What one check may spend.
+    """Resource limits for one check.
 
-    ``steps`` bounds the work: one step is one attempt to place one operation (0.3 to 2 µs). ``states``
-    bounds the memory: one remembered configuration takes 150 to 250 bytes. ``seconds`` needs a ``clock``
-    (monotonic seconds) and is looked at every 512 steps; None: no limit on time.
+    ``steps`` bounds the work: a step is one attempt to place one operation (0.3 to 2 µs). ``states`` bounds
+    the memory: a cached configuration takes 150 to 250 bytes. ``seconds`` needs a ``clock`` (monotonic
+    seconds) and is checked every 512 steps; None means no time limit.
     """
 
     steps: int = 20_000_000
@@ -36,7 +35,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Budget:
-    """What is left of the limits during one check."""
+    """Tracks the resources that one check has used."""
 
     __slots__ = ("_clock", "_deadline", "limits", "states", "steps")
 
@@ -49,28 +48,28 @@ class Budget:
         self._deadline = limits.clock() + limits.seconds if timed else None  # type: ignore[misc, operator]
 
     def exceeded(self) -> str | None:
-        """The limit that has been reached, in words; None while there is none."""
+        """Return a message for the limit that was reached, or None."""
         if self.steps > self.limits.steps:
             return f"stopped at the limit of {self.limits.steps} steps"
         if self.states > self.limits.states:
-            return f"stopped at the limit of {self.limits.states} remembered states"
+            return f"stopped at the limit of {self.limits.states} cached states"
         if self._deadline is not None and self._clock is not None and self._clock() >= self._deadline:
             return f"stopped at the limit of {self.limits.seconds} seconds"
         return None
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """The answer of one checker.
+    """The result of one checker.
 
-    ``core`` is a smallest sub-history found that is invalid by itself (empty when valid), ``watch`` the watch
-    that broke a promise. ``checked`` is the number of operations in the largest prefix known to be valid, of
-    ``total``.
+    ``core`` is the smallest invalid sub-history found (empty if valid). ``watch`` is the watch that violated
+    a guarantee. ``checked`` is the length of the longest prefix known to be valid, out of ``total``
+    operations.
     """
 
     verdict: Status
     checker: str
     reason: str = ""
-    key: str | None = None  # the partition in which it failed
+    key: str | None = None  # the partition that failed
     core: tuple[Operation, ...] = ()
     watch: Watch | None = None
     checked: int = 0
@@ -84,7 +83,7 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 def worst(verdicts: Iterable[Status]) -> Status:
-    """Invalid if any is, else unknown if any is, else valid."""
+    """Return invalid if any verdict is invalid, else unknown if any is unknown, else valid."""
     found = list(verdicts)
     if "invalid" in found:
         return "invalid"

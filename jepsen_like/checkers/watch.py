@@ -1,14 +1,18 @@
-"""What a watch stream promises, by etcd's own names, against the order of writes that the history proves.
+"""Check etcd's watch guarantees against the order of writes that the history establishes.
 
-Ordered: revisions never go back. Unique: no event twice. Atomic: all of a revision's events in one batch.
-Reliable: nothing between the start and the last thing heard is missing. Resumable: a watch from a past
-revision starts right there. Bookmarkable: a progress notification of revision R comes after every event up
-to R, and resuming at R + 1 repeats nothing: R is not below an earlier event or notification, and R + 1 is not
-below the start revision. With prev_kv, is_create and filters right.
+- Ordered: revisions never decrease.
+- Unique: no event is delivered twice.
+- Atomic: all events of a revision are in one batch.
+- Reliable: no event between the start and the last reported revision is missing.
+- Resumable: a watch from an older revision starts exactly there.
+- Bookmarkable: a progress notification for revision R follows every event up to R, and resuming at R + 1
+  repeats nothing: R is not below an earlier event or notification, and R + 1 is not below the start revision.
 
-The reference is a replay of the answered writes and of what the search decided for unclaimed revisions.
-Where it had a choice (unknown writes that no answer tells apart) a watch event has already decided, since
-events are evidence in ``etcd_facts``; where none did, silence speaks against the choice, not the watch.
+The checker also verifies prev_kv, is_create and filters.
+
+The reference is a replay of the acknowledged writes and of the search's choices for unclaimed revisions.
+Where indeterminate writes are indistinguishable, watch events decide the choice, because they are evidence in
+``etcd_evidence``. Where there was no event, its absence counts against the choice, not against the watch.
 """
 
 from __future__ import annotations
@@ -28,8 +32,11 @@ __all__ = ["Change", "changes", "check_watches", "without_progress"]
 
 
 class Change(msgspec.Struct, frozen=True, gc=False):
-    """One key changed by one revision; None is absence. ``guessed``: somebody changed something then, and
-    nobody has seen what: the search took a write whose outcome is unknown, and could have taken another."""
+    """The change of one key in one revision. None means that the key is absent.
+
+    ``guessed``: the change was not observed, so the search picked one of several possible indeterminate
+    writes.
+    """
 
     revision: int
     key: str
@@ -40,7 +47,7 @@ class Change(msgspec.Struct, frozen=True, gc=False):
 
 
 def changes(found: EtcdCheck) -> list[Change]:
-    """Every change of every key in the order of revisions, as a valid check established it."""
+    """Return all changes in revision order, as established by a valid check."""
     facts = found.facts
     assert facts is not None, "a valid check keeps its facts"
     store: Store = {}
@@ -65,10 +72,10 @@ def changes(found: EtcdCheck) -> list[Change]:
 def check_watches(history: History, found: EtcdCheck) -> Verdict:
     """Check every watch of a history whose operations were found valid."""
     log, compactions = changes(found), compactions_of(history)
-    # No choice fits the silence of those that are in doubt, so a guess counts against them, too.
+    # No choice explains the missing events of the doubted watches, so guessed changes count against them too.
     chosen = [msgspec.structs.replace(change, guessed=False) for change in log if found.doubted]
     compared = [(watch, log) for watch in history.watches] + [(watch, chosen) for watch in found.doubted]
-    # In a store with other writers a watch may tell what no operation did.
+    # If the store has other writers, a watch may report changes that no recorded operation made.
     for watch, expected in compared:
         broken = next(_violations(watch, expected, compactions, closed=history.header.closed), None)
         if broken is not None:
@@ -87,7 +94,7 @@ def check_watches(history: History, found: EtcdCheck) -> Verdict:
 
 
 def without_progress(history: History) -> History:
-    """The history as if no watch had ever been told how far it is."""
+    """Return the history without progress notifications."""
     told = (
         msgspec.structs.replace(watch, batches=tuple(batch for batch in watch.batches if batch.events))
         for watch in history.watches
@@ -102,7 +109,7 @@ def _violations(
     watch: Watch, log: list[Change], compactions: list[tuple[int, int]], *, closed: bool
 ) -> Iterator[_Violation]:
     if watch.owed:
-        yield "reliable", f"it stays silent about revision {watch.owed}, after everything was healed", None
+        yield "reliable", f"revision {watch.owed} was never delivered, even after all faults had healed", None
     yield from _order(watch)
     yield from _bookmarks(watch)
     yield from _progress_regressions(watch)
@@ -116,12 +123,12 @@ def _order(watch: Watch) -> Iterator[_Violation]:
         for event in batch.events:
             revision = event.kv.mod_revision
             if (revision, event.kv.key) in told:
-                yield "unique", f"{event.kv.key!r} at revision {revision} came twice", None
+                yield "unique", f"{event.kv.key!r} at revision {revision} was delivered twice", None
             told.add((revision, event.kv.key))
             if revision < last:
-                yield "ordered", f"revision {revision} came after {last}", None
+                yield "ordered", f"revision {revision} was delivered after {last}", None
             if revision <= finished:
-                yield "atomic", f"revision {revision} came in two batches", None
+                yield "atomic", f"revision {revision} was split across two batches", None
             last = max(last, revision)
         finished = last
 
@@ -132,7 +139,7 @@ def _bookmarks(watch: Watch) -> Iterator[_Violation]:
         for event in batch.events:
             if event.kv.mod_revision <= promised:
                 kv = event.kv
-                yield "bookmarkable", _too_early(promised, kv.key, kv.mod_revision, "came later"), None
+                yield "bookmarkable", _too_early(promised, kv.key, kv.mod_revision, "arrived later"), None
         if not batch.events:
             promised = max(promised, batch.revision)
 
@@ -155,10 +162,10 @@ def _first_revision(watch: Watch) -> int:
 
 
 def _too_early(promised: int, key: str, revision: int, then: str) -> str:
-    """The same words whether the event still came or not: both have one cause."""
+    """Describe a premature progress notification. Late and lost events share the text and the cause."""
     return (
-        f"a progress notice said that it had told everything up to revision {promised}, "
-        f"but not yet {key!r} at revision {revision}; that {then}"
+        f"after a progress notification for revision {promised}, {key!r} at revision {revision} was still "
+        f"undelivered; it {then}"
     )
 
 
@@ -181,17 +188,17 @@ def _against_the_log(
             place = (event.kv.mod_revision, event.kv.key)
             delivered.add(place)
             if event.kv.mod_revision < first:
-                yield "resumable", f"an event of revision {place[0]} came, it starts at {first}", None
+                yield "resumable", f"it starts at revision {first}, but delivered revision {place[0]}", None
                 continue
             if event.f in watch.filters:
-                yield "filtered", f"a {event.f} came that was not wanted", None
+                yield "filtered", f"it delivered a {event.f} that its filters exclude", None
                 continue
             change = by_place.get(place)
             if change is None:
                 if closed:
                     yield (
                         "reliable",
-                        f"an event of {place[1]!r} at revision {place[0]} which nobody made",
+                        f"it delivered {place[1]!r} at revision {place[0]}, which no operation wrote",
                         None,
                     )
                 continue
@@ -203,15 +210,23 @@ def _against_the_log(
         if (revision, key) in delivered or change.guessed:
             continue
         if change.after is None and revision == first:
-            yield "reliable", f"the deletion of {key!r} at revision {revision}, its first, is missing", change
+            yield (
+                "reliable",
+                (f"the deletion of {key!r} at revision {revision}, its start revision, is missing"),
+                change,
+            )
         elif revision > last:
-            yield "bookmarkable", _too_early(heard, key, revision, "never came"), change
+            yield "bookmarkable", _too_early(heard, key, revision, "never arrived"), change
         else:
-            yield "reliable", f"{key!r} at revision {revision} is missing, revision {last} was told", change
+            yield (
+                "reliable",
+                (f"{key!r} at revision {revision} is missing, but revision {last} was delivered"),
+                change,
+            )
 
 
 def _heard(batch: WatchBatch) -> int:
-    """Up to which revision a batch settles everything: its last event, or the progress it notifies."""
+    """Return the revision that a batch covers: that of its last event or of its progress notification."""
     return batch.events[-1].kv.mod_revision if batch.events else batch.revision
 
 
@@ -220,12 +235,13 @@ def _version(kv: Kv) -> Version:
 
 
 def _event(event: WatchEvent, change: Change, prev_kv: bool) -> Iterator[_Violation]:
-    """One event against what happened. What was before it may be left out once that is compacted."""
+    """Compare one event with the actual change. The previous value may be omitted after compaction."""
     kv = event.kv
     if (event.f == "delete") != (change.after is None):
         yield (
             "reliable",
-            f"a {event.f} of {kv.key!r} at revision {kv.mod_revision} was told, it was the other",
+            f"it delivered a {event.f} of {kv.key!r} at revision {kv.mod_revision}, which is the wrong "
+            "event type",
             change,
         )
         return
@@ -233,20 +249,20 @@ def _event(event: WatchEvent, change: Change, prev_kv: bool) -> Iterator[_Violat
         shown = _version(kv)
         if shown != change.after:
             created = kv.create_revision == kv.mod_revision
-            promise = "right about is_create" if created != (change.before is None) else "reliable"
+            promise = "correct in is_create" if created != (change.before is None) else "reliable"
             yield (
                 promise,
-                f"{kv.key!r} came as {text_of(shown)}, it was {text_of(change.after)}",
+                f"{kv.key!r} was delivered as {text_of(shown)}, expected {text_of(change.after)}",
                 change,
             )
     elif _version(kv) != ("", 0, kv.mod_revision, 0, 0):
-        yield "reliable", f"the deletion of {kv.key!r} came with {text_of(_version(kv))}", change
+        yield "reliable", f"the deletion of {kv.key!r} was delivered with {text_of(_version(kv))}", change
     if prev_kv:
         told = None if event.prev is None else _version(event.prev)
         if told != change.before:
             yield (
-                "right about prev_kv",
-                f"before {kv.mod_revision} {kv.key!r} came as {text_of(told)}, "
-                f"it was {text_of(change.before)}",
+                "correct in prev_kv",
+                f"the previous value of {kv.key!r} at revision {kv.mod_revision} was delivered as "
+                f"{text_of(told)}, expected {text_of(change.before)}",
                 change,
             )

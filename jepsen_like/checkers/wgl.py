@@ -1,20 +1,24 @@
-"""Linearizability by search: is there one order of the operations that explains every answer?
+"""The Wing-Gong-Lowe linearizability search: find one order of the operations that explains every result.
 
-The search of Wing and Gong as improved by Lowe: the calls and returns of a partition form a linked list in
-the order of time; an operation may be placed next if its call stands before the first return that is left;
-placing it lifts both its entries out of the list, and going back puts them in again. A configuration (which
-operations are placed, and the state they led to) that was met before is not searched twice.
+The calls and returns of a partition form a linked list in time order. An operation may be linearized next if
+its call precedes the first remaining return. Linearizing it lifts both entries out of the list, and
+backtracking restores them. Configurations (the set of linearized operations and the resulting state) are
+cached, so none is searched twice.
 
-Four things make it fast here. Placed operations are a bit mask over a window that starts at the first
-operation not placed, so its size is the concurrency and not the length. Operations alike in what was asked
-and answered share one row of a transition table over numbered states, so the model is asked once for each
-(kind, state). A read that fits the state is placed at once and never reconsidered: whatever order explains
-the rest does so with the read first. And operations with unknown outcomes stand apart from the list: they
-are tried last, only when they change the state, only the earliest of equals, and a configuration that used
-a superset of those used before in the same place is dominated by it and dropped.
+There are 4 optimizations:
 
-Sources: Wing and Gong, "Testing and verifying concurrent objects", 1993; Lowe, "Testing for
-linearizability", 2017; Horn and Kroening, "Faster linearizability checking via P-compositionality", 2015.
+- The linearized set is a bit mask over a window that starts at the first remaining operation, so its size
+  depends on the concurrency, not on the length of the history.
+- Operations with the same input and output share a row of a transition table over numbered states, so the
+  model runs once per (kind, state).
+- A read that matches the state is linearized immediately and never reconsidered: any order that explains the
+  rest also works with the read first.
+- Indeterminate operations are kept outside the list. They are tried last, only if they change the state, and
+  only the earliest of equal ones. A configuration that has used a superset of those of a cached one is
+  dominated and dropped.
+
+Sources: Wing and Gong, "Testing and verifying concurrent objects", 1993; Lowe, "Testing for linearizability",
+2017; Horn and Kroening, "Faster linearizability checking via P-compositionality", 2015.
 """
 
 from __future__ import annotations
@@ -35,9 +39,9 @@ _BASE_BITS = 32  # a window's start and its mask share one integer
 class Search(msgspec.Struct, frozen=True):
     """The result for one partition.
 
-    ``frontier`` is the time of the first return that no order explains: the history before it is
-    linearizable, the history up to and including it is not (None when valid). ``order`` is a witness:
-    indexes of the operations in an order that explains everything, when valid.
+    ``frontier`` is the time of the first return that cannot be linearized: the history is linearizable before
+    it, but not including it (None if valid). For a valid history, ``order`` is a witness: the indexes of the
+    operations in linearization order.
     """
 
     verdict: Status
@@ -47,7 +51,7 @@ class Search(msgspec.Struct, frozen=True):
 
 
 def partitions(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
-    """Operations by key, in the order of first appearance, without those known to have had no effect."""
+    """Group the operations by key, in order of first appearance. Failed operations are dropped."""
     found: dict[str, list[Operation]] = {}
     for operation in operations:
         if operation.outcome != "fail":
@@ -86,7 +90,7 @@ class _Table:
         self.looks = [model.observes(operation) for operation in operations]
 
     def work_out(self, kind: int, state: int) -> int:
-        """The number of the state after, -1 when impossible; remembered in ``rows``."""
+        """Compute the number of the next state, or -1 if the step is illegal, and cache it in ``rows``."""
         after = self._model.step(self._states[state], self._kinds[kind])
         number: int = -1
         if not isinstance(after, Impossible):
@@ -98,11 +102,11 @@ class _Table:
 
 
 def search(operations: Sequence[Operation], model: Model, meter: Budget | None = None) -> Search:
-    """Search one partition for an order that explains every answer.
+    """Search one partition for a linearization.
 
     Args:
-        operations: one partition, accepted by ``model.validate``, without failed operations.
-        meter: what may be spent; shared between partitions by the caller. None: the default limits.
+        operations: One partition, accepted by ``model.validate``, without failed operations.
+        meter: The budget, which the caller may share between partitions. None uses the default limits.
     """
     spent = meter or Budget(Limits())
     table = _Table(model, operations)
@@ -117,7 +121,7 @@ def search(operations: Sequence[Operation], model: Model, meter: Budget | None =
 
 
 def _placed(mask: int, base: int, number: int) -> tuple[int, int]:
-    """The window after placing one more operation: it moves on over all that are placed at its start."""
+    """Return the window after linearizing an operation, advanced past all leading linearized operations."""
     wider = mask | (1 << (number - base))
     if not wider & 1:
         return wider, base
@@ -126,7 +130,7 @@ def _placed(mask: int, base: int, number: int) -> tuple[int, int]:
 
 
 class _Searcher:
-    """One search: the linked list, the stack and the memory of configurations."""
+    """The state of one search: the linked list, the stack and the configuration cache."""
 
     def __init__(
         self,
@@ -180,7 +184,7 @@ class _Searcher:
                 meter.steps, check_at = steps, steps + 512
                 if (limit := meter.exceeded()) is not None:
                     return Search("unknown", limit, self.time[furthest] if furthest else None)
-            if other[entry]:  # a call: try to place its operation next
+            if other[entry]:  # a call: try to linearize its operation next
                 number = op[entry]
                 after = rows[kinds[number]].get(state)
                 if after is None:
@@ -198,7 +202,7 @@ class _Searcher:
                 if not looks[number]:
                     entry = following[entry]
                     continue
-            else:  # the first return left: its operation must be placed before. Perhaps an unknown one helps
+            else:  # the first remaining return blocks progress; try an indeterminate operation
                 furthest = max(furthest, entry)
                 found = self._unknown(seen, resume, entry, state, mask, base, used)
                 resume = 0
@@ -208,7 +212,7 @@ class _Searcher:
                     state, used = after, used | (1 << candidate)
                     entry = following[0]
                     continue
-            while True:  # go back to the last choice: a look that fits is none, it can always go first
+            while True:  # backtrack to the last choice; a matching read is not a choice
                 if not stack:
                     meter.steps = steps
                     return Search("invalid", frontier=self.time[furthest])
@@ -225,7 +229,7 @@ class _Searcher:
         return Search("valid", order=placed)
 
     def _lift(self, entry: int) -> None:
-        """Take a call and its return out of the list."""
+        """Remove a call and its return from the list."""
         following, previous, back = self.next, self.previous, self.other[entry]
         following[previous[entry]] = following[entry]
         previous[following[entry]] = previous[entry]
@@ -233,7 +237,7 @@ class _Searcher:
         previous[following[back]] = previous[back]
 
     def _drop(self, entry: int) -> None:
-        """Put them back; the last pair lifted must be the first dropped."""
+        """Restore a lifted call and its return. Pairs must be restored in reverse order."""
         following, previous, back = self.next, self.previous, self.other[entry]
         previous[following[back]] = back
         following[previous[back]] = back
@@ -247,7 +251,7 @@ class _Searcher:
         return entry
 
     def _is_new(self, seen: dict[tuple[int, int], list[int]], place: tuple[int, int], used: int) -> bool:
-        """Remember a configuration unless one was met that had as much in hand or more."""
+        """Cache a configuration and return True, unless a cached one dominates it."""
         before = seen.get(place)
         if before is None:
             seen[place] = [used]
@@ -270,7 +274,9 @@ class _Searcher:
         base: int,
         used: int,
     ) -> tuple[int, int] | None:
-        """The next unknown operation, from ``start`` on, worth placing before the return at ``entry``."""
+        """Return the next useful indeterminate operation from ``start`` on to place before return
+        ``entry``.
+        """
         limit = self.time[entry]
         tried = 0
         for candidate, kind in enumerate(self.unknown_kinds):
@@ -278,7 +284,7 @@ class _Searcher:
                 return None
             if used >> candidate & 1 or tried >> kind & 1:
                 continue
-            tried |= 1 << kind  # the earliest of equals that is left stands for all of them
+            tried |= 1 << kind  # the earliest unused operation represents its kind
             if candidate < start:
                 continue
             after = self.table.rows[kind].get(state)

@@ -1,1 +1,1 @@
-"""Damaged input for every port."""
+"""A network fuzzer for the client and peer ports."""

@@ -1,8 +1,8 @@
-"""What must not leak while strangers ask for it: secrets on a cluster with authentication.
+"""Canary secrets that detect information leaks while a cluster with authentication is fuzzed.
 
-Root keeps a key, a user and a role that bear a mark in their names and contents. Two others have tokens:
-``idle`` may do nothing, ``busy`` may use the fuzzer's own keys. Whatever the members send to anybody but root
-is searched for the mark, and so are their logs; in the end everything must be as root left it.
+Root creates keys, a user and a role whose names and contents contain a random marker. The fuzzer has the
+tokens of two other users: ``idle`` has no permissions, and ``busy`` may access only the fuzzer's keys. Every
+response to the fuzzer and every log is searched for the marker. At the end, root's data must be unchanged.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .seed_corpus import PLAIN, FuzzIdentity, FuzzTarget
 
 __all__ = ["FLAGS", "Canaries"]
 
-#: What members under this kind of fire are started with: guesses at passwords shall not cost seconds.
+#: Member flags for these runs: a low bcrypt cost, so that password guesses do not take seconds.
 FLAGS: Final = ("--bcrypt-cost", "4")
 _ROOT: Final = "root"
 _LEASE: Final = 0x7EA5E
@@ -33,7 +33,7 @@ Answer = TypeVar("Answer", bound=Message)
 
 
 class Canaries:
-    """The secrets of one run. ``mark`` is drawn by the caller; no stream may hold it by chance."""
+    """The secrets of one run. ``mark`` must be random enough that no stream contains it by accident."""
 
     def __init__(self, mark: str) -> None:
         self._mark = mark
@@ -46,11 +46,11 @@ class Canaries:
         self._before: tuple[object, ...] = ()
 
     def leaks(self, data: bytes) -> bool:
-        """Whether the mark is in there, as it is or within base64."""
+        """Return whether ``data`` contains the marker, literally or in base64."""
         return any(form in data for form in _forms(self._mark.encode()))
 
     async def fill(self, open_client: Callable[..., RpcClient]) -> None:
-        """Make users, roles and secrets on an open cluster, enable authentication, and get the tokens."""
+        """Create the users, roles and secrets, enable authentication, and obtain the fuzzer's tokens."""
         async with open_client() as client:
             await self._make_users(client)
             await _call(client, "/etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest(
@@ -87,17 +87,17 @@ class Canaries:
             await _call(client, _AUTH + "UserGrantRole", given, rpc.AuthUserGrantRoleResponse)
 
     async def changes(self, client: RpcClient) -> Sequence[str]:
-        """What is not as it was. The client is root's."""
+        """Return a description of each unauthorized change. ``client`` must be logged in as root."""
         after = await _inventory(client)
         return [
-            f"changed by who had no right to: {old!r} became {new!r}"
+            f"unauthorized change: {old!r} became {new!r}"
             for old, new in zip(self._before, after, strict=True)
             if old != new
         ]
 
 
 def _forms(mark: bytes) -> tuple[bytes, ...]:
-    """The mark, and what every base64 text that holds it holds, for each of the three alignments."""
+    """Return the marker and its base64 encodings for each of the 3 alignments."""
     shifted = (base64.b64encode(b"\0" * shift + mark) for shift in range(3))
     return (mark, *(text[4:-4] for text in shifted))
 

@@ -1,8 +1,7 @@
-"""``tercet fuzz``: damaged byte streams against the client and the peer ports of real members.
+"""``tercet fuzz``: send malformed byte streams to the client and peer ports of real members.
 
-Without endpoints it starts three members of its own, so that it can also look at their logs, their memory and
-whether they are still there. The exit status is 0 when nothing was found, 1 with findings, 2 when the run
-could not be made.
+Without endpoints it starts 3 members itself, so that it can also check their logs, memory and liveness. The
+exit status is 0 without findings, 1 with findings, and 2 if the run could not be completed.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from .run import Endpoint, Tally, fuzz
 
 __all__ = ["fuzz_command"]
 
-#: What a member's memory may grow by: for connections and caches, and for each entry that was committed.
+#: The allowed memory growth of a member: a fixed part for connections and caches, and a part per entry.
 GROWTH_BYTES: Final = 96 << 20
 GROWTH_BYTES_PER_ENTRY: Final = 4096
 _HOST: Final = "127.0.0.1"
@@ -45,14 +44,14 @@ class _NotRun(click.ClickException):
 
 
 class _Members:
-    """The members under fire, seen from outside; of our own ones also the inside."""
+    """The members under test. Logs, memory and exit status are available only if the fuzzer started them."""
 
     def __init__(self, endpoints: list[Endpoint], own: Target | None = None) -> None:
         self.endpoints = endpoints
         self._own = own
 
     def rss_bytes(self) -> list[int]:
-        """Resident memory of each member; of foreign ones nothing."""
+        """Return the resident memory of each member; empty for external members."""
         sizes = []
         for process in self._own.processes if self._own else ():
             found = re.search(r"VmRSS:\s*(\d+) kB", Path(f"/proc/{process.pid}/status").read_text())
@@ -60,20 +59,20 @@ class _Members:
         return sizes
 
     def trouble(self) -> str:
-        """What is wrong with the processes; "" when all run."""
+        """Describe the first process that has exited, or return "" if all are running."""
         for number, process in enumerate(self._own.processes if self._own else ()):
             if process.poll() is not None:
-                return f"member {number} ended with exit status {process.returncode}\n{self._tail(number)}"
+                return f"member {number} exited with status {process.returncode}\n{self._tail(number)}"
         return ""
 
     def _tail(self, number: int) -> str:
-        """The end of a member's log."""
+        """Return the end of a member's log."""
         assert self._own is not None
         lines = (self._own.folder / f"m{number}.log").read_text(errors="replace").splitlines()
         return "\n".join(line for line in lines[-60:] if '"level":"warn"' not in line)
 
     def loud_lines(self, vault: Canaries | None) -> list[str]:
-        """The different error lines of the members' logs, and those that tell a secret."""
+        """Return the distinct log lines that report an error or leak a secret."""
         found: Counter[str] = Counter()
         for number in range(len(self._own.processes) if self._own else 0):
             assert self._own is not None
@@ -84,7 +83,7 @@ class _Members:
         return [f"{count} times in the log: {line}" for line, count in sorted(found.items())]
 
     def entries(self) -> int:
-        """Committed log entries."""
+        """Return the number of committed log entries."""
         host, port = self.endpoints[0].client
         return int(_ask(host, port, "POST", "/v3/maintenance/status", b"{}").get("raftIndex", 0))
 
@@ -95,8 +94,8 @@ def _ask(host: str, port: int, method: str, path: str, body: bytes | None = None
         connection.connect()
     except OSError as problem:
         raise TargetFailed(
-            f"nobody answers at {host}:{port} ({problem.strerror or problem}). Name members that run, or "
-            "leave the endpoints out: then three are started for this."
+            f"cannot connect to {host}:{port} ({problem.strerror or problem}). Specify running members, "
+            "or omit the endpoints to start a temporary cluster."
         ) from None
     try:
         connection.request(method, path, body)
@@ -110,7 +109,7 @@ def _ask(host: str, port: int, method: str, path: str, body: bytes | None = None
 
 
 def _target(peer: tuple[str, int]) -> PeerTarget:
-    """What the peer port tells of its member and the others."""
+    """Query a peer port for the cluster ID and the member IDs."""
     rows, cluster_id = _ask(*peer, "GET", "/members")
     address = f"{peer[0]}:{peer[1]}"
     ids = [int(row["id"]) for row in rows]
@@ -122,15 +121,15 @@ def _target(peer: tuple[str, int]) -> PeerTarget:
 def _address(text: str) -> tuple[str, int]:
     host, _, port = text.removeprefix("http://").rstrip("/").rpartition(":")
     if not host or not port.isdigit():
-        raise click.BadParameter(f"need host:port, got {text!r}")
+        raise click.BadParameter(f"expected host:port, got {text!r}")
     return host, int(port)
 
 
 @contextmanager
 def _members(clients: Sequence[str], peers: Sequence[str], flags: Sequence[str]) -> Iterator[_Members]:
-    """The given members, or three of our own for the length of the run.
+    """Yield the given members, or start 3 for the duration of the run.
 
-    Ours take a busy machine's pauses for no leader's death: a call that fails is then a stream's doing.
+    These get a long election timeout, so a failed request is caused by the fuzzer and not by a busy host.
     """
     if clients:
         addresses: list[tuple[str, int] | None] = [_address(text) for text in peers]
@@ -150,29 +149,34 @@ def _members(clients: Sequence[str], peers: Sequence[str], flags: Sequence[str])
 
 
 @click.command("fuzz")
-@click.option("--streams", default=100_000, show_default=True, type=click.IntRange(1), help="How many.")
-@click.option("--seed", type=int, help="Default: a drawn one, which is printed.")
-@click.option("--first", default=0, show_default=True, type=click.IntRange(0), help="Start at this.")
+@click.option(
+    "--streams", default=100_000, show_default=True, type=click.IntRange(1), help="Number of streams to send."
+)
+@click.option("--seed", type=int, help="Random seed. Default: a new one, which is printed.")
+@click.option(
+    "--first", default=0, show_default=True, type=click.IntRange(0), help="Number of the first stream."
+)
 @click.option("--jobs", default=32, show_default=True, type=click.IntRange(1, 1000), help="Connections.")
 @click.option("--client-endpoint", "clients", multiple=True, help="host:port of a member; may be repeated.")
 @click.option("--peer-endpoint", "peers", multiple=True, help="The members' peer ports, in the same order.")
 @click.option(
-    "--auth", is_flag=True, help="With authentication on, as users without rights: nothing may leak."
+    "--auth", is_flag=True, help="Enable authentication, fuzz as unprivileged users, and check for leaks."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def fuzz_command(
     streams: int, seed: int | None, first: int, jobs: int, clients: tuple[str, ...], peers: tuple[str, ...],
     auth: bool, as_json: bool,
 ) -> None:  # fmt: skip
-    """Send damaged byte streams to the client and peer ports while well-behaved clients work.
+    """Send malformed byte streams to the client and peer ports while well-behaved clients work.
 
-    Members must survive, answer clearly or close, stay small, lose nothing and go on serving. A stream is
-    a function of seed and number: --first N --streams 1 sends stream N again.
+    Members must not crash, must send a well-formed response or close the connection, must keep their memory
+    bounded, must lose no data, and must keep serving. Each stream is determined by the seed and its number:
+    --first N --streams 1 resends stream N.
     """
     if peers and len(peers) != len(clients):
-        raise click.UsageError("need one --peer-endpoint for each --client-endpoint, or none")
+        raise click.UsageError("give one --peer-endpoint for each --client-endpoint, or none")
     if auth and clients:
-        raise click.UsageError("--auth fills and guards members of its own: leave --client-endpoint out")
+        raise click.UsageError("--auth starts its own members and cannot be combined with --client-endpoint")
     vault = Canaries(f"{SystemRandom().getrandbits(96):024x}") if auth else None
     seed = SystemRandom().getrandbits(32) if seed is None else seed
     tally = Tally()
@@ -208,7 +212,7 @@ def _run(
     bar: Progress,
     vault: Canaries | None,
 ) -> dict[str, Any]:
-    """Everything but the printing; the report as plain values."""
+    """Run the fuzzer and return the report as plain values."""
     before, entries_before, begun = members.rss_bytes(), members.entries(), time.monotonic()
     task = bar.tasks[0].id
 
@@ -228,7 +232,7 @@ def _run(
     allowed = GROWTH_BYTES + GROWTH_BYTES_PER_ENTRY * entries
     for number, (small, large) in enumerate(zip(before, after, strict=False)):
         if large - small > allowed:
-            tally.find(f"member {number} grew by {_mb(large - small)} MB, at most {_mb(allowed)} are allowed")
+            tally.find(f"member {number} grew by {_mb(large - small)} MB; the limit is {_mb(allowed)} MB")
     return {
         "seed": seed,
         "auth": vault is not None,
@@ -270,4 +274,4 @@ def _print(report: dict[str, Any]) -> None:
     )
     for finding in report["findings"]:
         click.echo(f"FOUND {finding}")
-    click.echo("found nothing" if not report["findings"] else f"{len(report['findings'])} findings")
+    click.echo("no findings" if not report["findings"] else f"{len(report['findings'])} findings")

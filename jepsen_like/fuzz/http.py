@@ -1,4 +1,4 @@
-"""HTTP/1.1 requests: the pages, the JSON gateway with its bodies, and damage to both."""
+"""Generate valid and malformed HTTP/1.1 requests for the HTTP endpoints and the JSON gateway."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _HEADERS: Final = (
     " folded: x",
     "Grpc-Metadata-A: \xff", "Authorization: \x7f", "Accept-Encoding: gzip", "Content-Encoding: gzip",
 )  # fmt: skip
-#: Texts that stand where a JSON value should.
+#: Texts to use in place of a JSON value.
 _VALUES: Final = (
     "null", "true", "-1", "1e999", "NaN", "-Infinity", "9" * 30, "9" * 5000, '"' + "9" * 5000 + '"',
     '""', '"\\ud800"',
@@ -38,13 +38,14 @@ _VALUES: Final = (
     "[" * 50, "[" * 20_000, '{"a":' * 20_000, '"' + "[" * 20_000 + '"',
     "1.5", '"1.5"', '" 1"', '"0x1"', '"\\"x\\""', "[[[]]]", '{"key":{}}', '"DESCEND"', "18446744073709551616",
 )  # fmt: skip
-#: Legal requests to these would change others' keys or the cluster; they get no drawn bodies.
+#: A valid request to these paths could change other clients' keys or the cluster, so they get no random
+#: bodies.
 _KEPT_OUT: Final = (
     "/kv/deleterange", "/kv/txn", "/maintenance/alarm", "/kv/compaction", "/cluster/",
     "/auth/",
     "/maintenance/transfer-leadership",
 )  # fmt: skip
-#: With authentication on: what anybody may do all the same.
+#: The excluded paths with authentication on: those that need no permission.
 _KEPT_OUT_GUARDED: Final = ("/maintenance/alarm", "/maintenance/transfer-leadership")
 _FIELDS: Final = (
     "key", "value", "limit", "revision", "sort_order", "sortTarget", "serializable", "lease", "ID",
@@ -72,7 +73,7 @@ def _valid(rng: random.Random) -> tuple[str, str]:
 
 
 def _hostile(rng: random.Random, guise: FuzzIdentity) -> tuple[str, str]:
-    """A body of known field names with values that do not belong there."""
+    """Return a path and a body with known field names but invalid values."""
     kept_out = _KEPT_OUT_GUARDED if guise.aim.guarded else _KEPT_OUT
     paths = [path for path in sorted(ROUTES) if not path.startswith(kept_out)]
     fields = (f'"{rng.choice(_FIELDS)}":{rng.choice(_VALUES)}' for _ in range(rng.randrange(1, 4)))
@@ -112,7 +113,7 @@ def _page(rng: random.Random) -> bytes:
 
 
 def http1_stream(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
-    """One connection's requests as (what they are, their bytes)."""
+    """Return the kind and the bytes of one connection's requests."""
     draw = rng.randrange(16)
     if draw >= 14:
         return "http1/v2", v2_requests(rng)

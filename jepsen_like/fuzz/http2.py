@@ -1,4 +1,4 @@
-"""HTTP/2 sessions with gRPC requests, as their frames, and what is done to them."""
+"""Generate HTTP/2 sessions with gRPC requests frame by frame, and mutate them."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def _block(rng: random.Random, encoder: Encoder, path: str, token: str = "") -> 
 def _request(
     rng: random.Random, encoder: Encoder, stream_id: int, path: str, message: bytes, token: str
 ) -> list[bytes]:
-    """HEADERS and DATA, now and then cut into odd frames."""
+    """Return the HEADERS and DATA frames of a request, sometimes split in unusual ways."""
     block = _block(rng, encoder, path, token)
     data = frame_message(message)
     shape = rng.randrange(10)
@@ -71,7 +71,7 @@ def _request(
         pieces += [_frame(_DATA, 0, stream_id, data[:half]), _frame(_DATA, 1, stream_id, data[half:])]
     elif shape == 2:
         pieces.append(_frame(_DATA, 9, stream_id, b"\x04" + data + bytes(4)))  # padded
-    elif shape == 3:  # a message of another length than it says, perhaps "compressed"
+    elif shape == 3:  # a wrong length prefix, sometimes with the compressed flag
         claimed = rng.choice((0, 1, len(message) + 1, 2**21 + 1, 2**31, 2**32 - 1))
         prefix = struct.pack(">BI", rng.choice((0, 0, 1, 9)), claimed)
         pieces.append(_frame(_DATA, 1, stream_id, prefix + message))
@@ -86,7 +86,7 @@ def _request(
 
 
 def _draw(rng: random.Random, kind: str, guise: FuzzIdentity) -> tuple[str, bytes]:
-    """A path and a message of one kind."""
+    """Return a path and a message of the given kind."""
     if kind == "every":
         return every(rng, guise.aim)
     if kind == "garbage":
@@ -107,7 +107,7 @@ def _session(rng: random.Random, kind: str, guise: FuzzIdentity) -> list[bytes]:
 
 
 def _flood(rng: random.Random) -> list[bytes]:
-    """Many small frames that are legal and useless, or nearly legal."""
+    """Return many small frames that are valid but useless, or almost valid."""
     choices = (
         _frame(_PING, 0, 0, bytes(8)), settings_frame(((4, 1),)), _frame(_DATA, 0, 1, b""),
         _frame(_WINDOW, 0, 0, struct.pack(">I", 1)), _frame(2, 0, 3, bytes(5)), _frame(0x42, 0, 0, b"?"),
@@ -122,7 +122,7 @@ def _rapid_reset(rng: random.Random) -> list[bytes]:
     block = b""
     for number in range(rng.choice((20, 300, 700))):
         stream_id = 2 * number + 1
-        if number < 2:  # the second block is all from the table, and so is every later one
+        if number < 2:  # from the second block on, all fields come from the HPACK table
             block = _block(rng, encoder, "/etcdserverpb.Watch/Watch")[:16_000]
         pieces.append(_frame(_HEADERS, _END_HEADERS, stream_id, block))
         pieces.append(_frame(_RESET, 0, stream_id, struct.pack(">I", 8)))
@@ -130,7 +130,7 @@ def _rapid_reset(rng: random.Random) -> list[bytes]:
 
 
 def _table_bomb(rng: random.Random) -> list[bytes]:
-    """A header that is stored once in the table and then named over and over."""
+    """Return an HPACK bomb: one large table entry that is referenced many times."""
     stored = b"\x40\x01b\x7f\x81\x1e" + b"v" * 4000  # literal with indexing, name "b", 4000 bytes
     block = stored + b"\xbe" * rng.choice((10, 1000, 9000))
     frames = [_frame(_HEADERS, 0, 1, block[:9000])]
@@ -139,7 +139,7 @@ def _table_bomb(rng: random.Random) -> list[bytes]:
 
 
 def http2_stream(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
-    """One session as (what it is, its bytes)."""
+    """Return the kind and the bytes of one session."""
     draw = rng.randrange(26)
     if draw == 0:
         return "http2/random", PREFACE + settings_frame(()) + rng.randbytes(rng.randrange(400))
@@ -156,11 +156,11 @@ def http2_stream(rng: random.Random, guise: FuzzIdentity) -> tuple[str, bytes]:
     if draw == 4:
         return "http2/table-bomb", b"".join(_table_bomb(rng))
     if draw < 7:
-        return "http2/change", b"".join(_session(rng, "change", guise))  # whole: see ``fuzz_messages``
+        return "http2/change", b"".join(_session(rng, "change", guise))  # never mutated; see ``messages``
     if draw < 11:
         return "http2/garbage", b"".join(_session(rng, "garbage", guise))
     if draw < 17:
-        return "http2/every", b"".join(_session(rng, "every", guise))  # whole, too
+        return "http2/every", b"".join(_session(rng, "every", guise))  # never mutated
     pieces = _session(rng, "ask", guise)
     done = damage_pieces(rng, pieces, first=1) if rng.random() < 0.5 else "whole"
     data = b"".join(pieces)

@@ -1,7 +1,7 @@
-"""Requests as their serialised messages: some valid, and garbage in the shape of protobuf.
+"""Generate serialized gRPC requests: valid ones, and malformed protobuf.
 
-``ask`` gives requests that may be damaged afterwards: even damaged they cannot delete or compact another
-client's keys. ``change`` gives those that could, whole and for the fuzzer's own keys.
+``ask`` returns requests that are safe to mutate: no mutation can make them delete or compact another client's
+keys. ``change`` returns requests that could, so they are sent unmodified and target only the fuzzer's keys.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ __all__ = ["PREFIX", "ask", "change", "garbage"]
 PREFIX: Final = b"fuzz/"
 _KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
 
-#: What could, damaged, touch others' keys or the cluster itself: garbage never goes there.
+#: Methods that could affect other clients' keys or the cluster. They never receive malformed messages.
 _DANGEROUS: Final = frozenset({
     _KV + "DeleteRange", _KV + "Compact", "/etcdserverpb.Maintenance/Alarm",
     "/etcdserverpb.Maintenance/MoveLeader", "/etcdserverpb.Maintenance/Downgrade",
 })  # fmt: skip
-#: Membership and authentication are left out whole: a legal request of theirs ends the cluster's service.
+#: Membership and auth methods are excluded entirely: one valid request could make the cluster unavailable.
 _GARBAGE_PATHS: Final = tuple(
     path
     for path in sorted(METHODS)
     if path not in _DANGEROUS and "Member" not in path and not path.startswith("/etcdserverpb.Auth/")
 )
 
-#: With authentication only what anybody may do is left out.
+#: With authentication on, only the methods that need no permission are excluded.
 _GUARDED_PATHS: Final = tuple(
     path
     for path in sorted(METHODS)
@@ -42,7 +42,7 @@ def _key(rng: random.Random) -> bytes:
 
 
 def ask(rng: random.Random) -> tuple[str, bytes]:
-    """A valid request: path and message."""
+    """Return the path and message of a valid request."""
     draw = rng.randrange(9)
     if draw < 2:
         value = rng.randbytes(rng.choice((0, 3, 10, 300)))
@@ -76,7 +76,7 @@ def ask(rng: random.Random) -> tuple[str, bytes]:
 
 
 def change(rng: random.Random) -> tuple[str, bytes]:
-    """A valid request that deletes own keys, compacts what is no history of others, or only asks."""
+    """Return a valid request that deletes the fuzzer's keys, compacts an early revision, or lists alarms."""
     draw = rng.randrange(4)
     if draw == 0:
         return _KV + "DeleteRange", rpc.DeleteRangeRequest(key=_key(rng)).SerializeToString()
@@ -110,7 +110,7 @@ def _field(rng: random.Random) -> bytes:
 
 
 def _nest(field: int, depth: int) -> bytes:
-    """A message that holds itself ``depth`` times."""
+    """Return a message that is nested ``depth`` levels deep."""
     inner = b""
     for _ in range(depth):
         inner = _varint(field << 3 | 2) + _varint(len(inner)) + inner
@@ -118,7 +118,7 @@ def _nest(field: int, depth: int) -> bytes:
 
 
 def garbage(rng: random.Random, *, guarded: bool = False) -> tuple[str, bytes]:
-    """A path and a message that is wrong, or right only by chance. ``guarded``: authentication is on."""
+    """Return a path and a message that is almost certainly invalid. ``guarded``: authentication is on."""
     draw = rng.randrange(5)
     path = rng.choice(_GUARDED_PATHS if guarded else _GARBAGE_PATHS)
     if draw == 0:

@@ -1,4 +1,4 @@
-"""Damage: small changes to valid bytes and valid lists of pieces, drawn from a random stream."""
+"""Mutation operators: small random changes to valid byte strings and to lists of frames."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 
 __all__ = ["damage_bytes", "damage_pieces"]
 
-#: Numbers at which lengths and counters tend to break.
+#: Boundary values for lengths and counters.
 _LENGTHS: Final = (0, 1, 0x7F, 0x80, 0xFF, 0x7FFF, 0xFFFF, 0xFFFFFF, 0x7FFFFFFF, 0xFFFFFFFF)
 
 
 def damage_bytes(rng: random.Random, data: bytes, *, first: int = 0) -> tuple[str, bytes]:
-    """Change a few bytes at or after ``first``; returns what was done and the new bytes."""
+    """Mutate a few bytes at or after ``first``. Return the operator's name and the new bytes."""
     if len(data) <= first + 1:
         return "short", data
     act = rng.choice(("flip", "set", "cut", "drop", "repeat", "insert", "length", "splice"))
@@ -42,7 +42,7 @@ def damage_bytes(rng: random.Random, data: bytes, *, first: int = 0) -> tuple[st
 
 
 def damage_pieces(rng: random.Random, pieces: list[bytes], *, first: int = 0) -> str:
-    """Drop, repeat or swap whole pieces at or after ``first``, in place; returns what was done."""
+    """Drop, repeat or swap whole pieces at or after ``first``, in place. Return the operator's name."""
     if len(pieces) < first + 2:
         return "whole"
     at = rng.randrange(first, len(pieces))

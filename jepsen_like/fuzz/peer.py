@@ -1,4 +1,4 @@
-"""What a stranger, a broken member or a wrong program sends to a peer port."""
+"""Generate what an unknown peer, a faulty member or an unrelated program might send to a peer port."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ from .mutate import damage_bytes
 
 __all__ = ["PeerTarget", "peer_stream"]
 
-#: How often a stream speaks in the name of a real member, which speaks on a connection of its own beside it.
+#: The fraction of streams that impersonate a real member, which keeps its own connection meanwhile.
 IMPOSTORS: Final = 0.05
 
 
 class PeerTarget(msgspec.Struct, frozen=True, kw_only=True):
-    """What anybody can learn of a member from ``/members`` on its peer port."""
+    """The information about a member that ``/members`` on its peer port exposes without authentication."""
 
     cluster_id: int
     member_id: int
-    others: tuple[int, ...]  # the other members' ids
+    others: tuple[int, ...]  # the other members' IDs
 
 
 def _framed(payload: bytes) -> bytes:
-    """Any payload as a frame with the right length and checksum."""
+    """Wrap any payload in a frame with a correct length and checksum."""
     return struct.pack(">II", len(payload), google_crc32c.value(payload)) + payload
 
 
 def _hello(rng: random.Random, target: PeerTarget) -> Hello:
-    """A greeting that is wrong in one way."""
+    """Return a handshake with an unknown sender or another invalid field."""
     wrong = rng.randrange(5)
     stranger = rng.getrandbits(64)
     return Hello(
@@ -58,7 +58,7 @@ def _hello(rng: random.Random, target: PeerTarget) -> Hello:
 
 
 def _frames(rng: random.Random, sender: int, target: PeerTarget) -> list[bytes]:
-    """Valid frames as a member sends them, of a term that is long past."""
+    """Return valid frames, as a member would send them, from a stale term."""
     entries = tuple(Entry(0, i, rng.randbytes(rng.randrange(30))) for i in range(1, rng.randrange(2, 5)))
     to = target.member_id
     batch = Batch((
@@ -71,7 +71,7 @@ def _frames(rng: random.Random, sender: int, target: PeerTarget) -> list[bytes]:
 
 
 def _implausible(rng: random.Random, sender: int, to: int) -> bytes:
-    """A message of the right shape that no member sends; accepted, it would stop every member."""
+    """Return a well-formed message that no member sends. If it were accepted, it would stop every member."""
     entries = (Entry(0, rng.choice((0, 2, 9))), Entry(0, 3))
     short = (rng.randbytes(rng.randrange(17)),)
     messages: tuple[Message, ...] = (
@@ -87,7 +87,7 @@ def _implausible(rng: random.Random, sender: int, to: int) -> bytes:
 
 
 def _unframed(rng: random.Random, target: PeerTarget) -> bytes:
-    """A frame whose checksum is right and whose content is not a frame, or not one for here."""
+    """Return a frame with a correct checksum whose payload is invalid or unexpected."""
     pack = msgspec.msgpack.encode
     foreign: list[Frame] = [HelloAck(1), CallResponse(1, 0, "", b""), Hello(FORMAT_VERSION, 1, 2, 3)]
     draw = rng.randrange(7)
@@ -110,13 +110,13 @@ def _unframed(rng: random.Random, target: PeerTarget) -> bytes:
 
 
 def _giant(rng: random.Random) -> bytes:
-    """A length that must not be believed."""
+    """Return a frame header with an excessive or false length."""
     length = rng.choice((1025, FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1, 2**31, 2**32 - 1))
     return struct.pack(">II", length, rng.getrandbits(32)) + rng.randbytes(rng.choice((0, 100, 5000)))
 
 
 def peer_stream(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
-    """One connection as (what it is, its bytes)."""
+    """Return the kind and the bytes of one connection."""
     draw = rng.randrange(10)
     if rng.random() < IMPOSTORS and target.others:
         return _impostor(rng, target)
@@ -141,7 +141,7 @@ def peer_stream(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
 
 
 def _impostor(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
-    """A member's true greeting, and then what no member sends."""
+    """Return a real member's valid handshake, followed by data that no member sends."""
     sender = rng.choice(target.others)
     start = MAGIC + encode(Hello(FORMAT_VERSION, target.cluster_id, sender, target.member_id))
     if rng.random() < 0.3:

@@ -1,8 +1,9 @@
-"""Send byte streams to members, many at once, while well-behaved clients work; then look what is left.
+"""Send byte streams to members concurrently while well-behaved clients work, then check the final state.
 
-A stream passes when the member lets go of it: it answers, if at all, in whole HTTP/2 frames, whole peer
-frames or HTTP/1.1, and it ends the connection once the sender has ended its side. A witness per member writes
-and reads all the time; none of its calls may fail, and all its acknowledged writes must be there at the end.
+A stream passes if the member's response, if any, consists of complete HTTP/2 frames, complete peer frames or
+HTTP/1.1, and the member closes the connection after the sender has closed its side. One witness client per
+member writes and reads throughout. None of its requests may fail, and all its acknowledged writes must be
+present at the end.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from .streams import ByteStream, stream_of
 
 __all__ = ["Endpoint", "Tally", "fuzz", "legible"]
 
-#: A member must let go of a stream so soon after its sender has ended it.
+#: A member must close a connection within this time after the sender has closed its side.
 END_SECONDS: Final = 20.0
-#: How long a stream that waits for the member waits.
+#: How long a stream with the ending "wait" stays open.
 WAIT_SECONDS: Final = 0.05
 WITNESS_SECONDS: Final = 0.02  # between two rounds of a witness
 WITNESS_KEYS: Final = 100
@@ -44,7 +45,7 @@ _LINGER_NOT: Final = struct.pack("ii", 1, 0)
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A member's two addresses as (host, port), and what is known of it as a peer."""
+    """A member's client and peer addresses as (host, port), and its identity as a peer."""
 
     client: tuple[str, int]
     peer: tuple[str, int] | None = None
@@ -53,7 +54,7 @@ class Endpoint:
 
 @dataclass(slots=True)
 class Tally:
-    """What a run has seen so far."""
+    """The counters and findings of a run."""
 
     streams: int = 0
     sent_bytes: int = 0
@@ -62,11 +63,11 @@ class Tally:
     ends: Counter[str] = field(default_factory=Counter)  # how connections ended
     witness_writes: int = 0
     witness_reads: int = 0
-    slowest_seconds: float = 0.0  # of the witnesses' calls
+    slowest_seconds: float = 0.0  # of a witness's put and get
     findings: list[str] = field(default_factory=list)
 
     def find(self, text: str) -> None:
-        """Note something that must not happen."""
+        """Record a finding."""
         if len(self.findings) < FINDINGS_MAX:
             self.findings.append(text)
 
@@ -84,7 +85,7 @@ def _whole_frames(data: bytes, prefix: int, longest: int, size_of: Callable[[byt
 
 
 def legible(port: str, sent: bytes, received: bytes) -> bool:
-    """Whether an answer that ended in order is one its client can read: whole frames, or HTTP/1.1."""
+    """Return whether a cleanly ended response is well-formed: complete frames, or HTTP/1.1."""
     if not received or received.startswith(b"HTTP/1.1 "):
         return True
     if port == "peer":
@@ -97,7 +98,7 @@ def legible(port: str, sent: bytes, received: bytes) -> bool:
 
 
 class _Sender:
-    """Sends streams until there are none left."""
+    """Sends streams and checks the responses."""
 
     def __init__(self, endpoints: Sequence[Endpoint], tally: Tally, vault: Canaries | None) -> None:
         self._endpoints = endpoints
@@ -105,7 +106,7 @@ class _Sender:
         self._vault = vault
 
     async def send(self, stream: ByteStream) -> None:
-        """One connection from its beginning to its end; what is wrong with it becomes a finding."""
+        """Send one stream on a new connection, and record any misbehavior as a finding."""
         endpoint = self._endpoints[stream.member]
         address = endpoint.peer if stream.port == "peer" else endpoint.client
         assert address is not None
@@ -115,7 +116,9 @@ class _Sender:
             with trio.fail_after(END_SECONDS):
                 end = await self._converse(stream, address, received)
         except trio.TooSlowError:
-            self._tally.find(f"stream {stream.number} ({stream.kind}): still open after its end")
+            self._tally.find(
+                f"stream {stream.number} ({stream.kind}): the member did not close the connection"
+            )
         except OSError as problem:
             end = "reset"
             if isinstance(problem, ConnectionRefusedError):
@@ -125,7 +128,7 @@ class _Sender:
         answer = b"".join(received)
         sent = b"".join(stream.chunks)
         if end == "member" and not legible(stream.port, sent, answer):
-            self._tally.find(f"stream {stream.number} ({stream.kind}): illegible answer {answer[:80]!r}")
+            self._tally.find(f"stream {stream.number} ({stream.kind}): malformed response {answer[:80]!r}")
         if self._vault is not None and self._vault.leaks(answer):
             self._tally.find(f"stream {stream.number} ({stream.kind}): leaked {answer[:200]!r}")
         tally = self._tally
@@ -136,7 +139,7 @@ class _Sender:
         tally.ends[end] += 1
 
     async def _converse(self, stream: ByteStream, address: tuple[str, int], received: list[bytes]) -> str:
-        """Send, then end as the stream says; how the connection ended."""
+        """Send the stream and apply its ending. Return how the connection ended."""
         with trio.socket.socket() as sock:
             await sock.connect(address)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -145,7 +148,7 @@ class _Sender:
                 nursery.start_soon(_receive, sock, received, ended)
                 whole = await _send(sock, stream.chunks)
                 if stream.ending == "half" and whole:
-                    with contextlib.suppress(OSError):  # the member was faster
+                    with contextlib.suppress(OSError):  # the member closed it first
                         sock.shutdown(socket.SHUT_WR)
                     await ended.wait()
                 elif stream.ending == "wait" or not whole:
@@ -160,7 +163,7 @@ class _Sender:
 
 
 async def _send(sock: trio.socket.SocketType, chunks: Sequence[bytes]) -> bool:
-    """Send all; False when the member did not want to hear it all."""
+    """Send all chunks. Return False if the member closed the connection first."""
     for chunk in chunks:
         at = 0
         while at < len(chunk):
@@ -176,12 +179,12 @@ async def _receive(sock: trio.socket.SocketType, received: list[bytes], ended: t
         while data := await sock.recv(65536):
             received.append(data)
     except OSError:
-        received.clear()  # a reset: what came before need not be whole
+        received.clear()  # after a reset, the response may be incomplete
     ended.set()
 
 
 class _Witness:
-    """A client of one member that behaves."""
+    """A well-behaved client of one member."""
 
     def __init__(
         self, world: World, endpoint: Endpoint, number: int, tally: Tally, login: tuple[str, str] | None
@@ -196,11 +199,11 @@ class _Witness:
         self.finished = False
 
     def client(self) -> RpcClient:
-        """A new client of this member."""
+        """Return a new client for this member."""
         return RpcClient(self._world, [self._url], request_timeout=10.0, login=self._login)
 
     async def work(self) -> None:
-        """Write and read until ``finished``; the call under way then is finished, too."""
+        """Write and read until ``finished`` is set. The current round is completed first."""
         round_number = 0
         async with self.client() as client:
             if not await self.logged_in(client):
@@ -221,16 +224,16 @@ class _Witness:
             found = await client.get(key)
             tally.witness_reads += 1
         except (TercetError, OSError) as problem:
-            self._acknowledged.pop(key, None)  # which value it has is unknown now
+            self._acknowledged.pop(key, None)  # its value is now unknown
             tally.find(f"the well-behaved client of member {self._number} failed: {problem!r}")
             await trio.sleep(0.2)
             return
         if [kv.value for kv in found.kvs] != [value]:
-            tally.find(f"{key!r} should be {value!r} at member {self._number}, is {found.kvs!r}")
+            tally.find(f"member {self._number}: expected {value!r} for {key!r}, got {found.kvs!r}")
         tally.slowest_seconds = max(tally.slowest_seconds, trio.current_time() - begun)
 
     async def check(self) -> None:
-        """At the end: everything acknowledged is there."""
+        """Check that every acknowledged write is present."""
         async with self.client() as client:
             if not await self.logged_in(client):
                 return
@@ -238,17 +241,19 @@ class _Witness:
                 try:
                     found = await client.get(key)
                 except (TercetError, OSError) as problem:
-                    self._tally.find(f"member {self._number} cannot be read at the end: {problem!r}")
+                    self._tally.find(f"the final read from member {self._number} failed: {problem!r}")
                     return
                 if [kv.value for kv in found.kvs] != [value]:
-                    self._tally.find(f"lost: {key!r} was acknowledged as {value!r}, is {found.kvs!r}")
+                    self._tally.find(
+                        f"lost write: {key!r} was acknowledged as {value!r}, but is {found.kvs!r}"
+                    )
 
     async def logged_in(self, client: RpcClient) -> bool:
-        """Log in; whether that was possible, as it is while nobody else changes anything."""
+        """Log in and return whether that succeeded. A failure is a finding."""
         try:
             await client.log_in()
         except (TercetError, OSError) as problem:
-            self._tally.find(f"member {self._number} lets nobody log in: {problem!r}")
+            self._tally.find(f"login at member {self._number} failed: {problem!r}")
             return False
         return True
 
@@ -264,12 +269,12 @@ async def fuzz(
     alive: Callable[[], str],
     vault: Canaries | None = None,
 ) -> None:
-    """Send the streams ``numbers`` of ``seed``, ``jobs`` at once; fills ``tally``.
+    """Send the streams ``numbers`` of ``seed`` on ``jobs`` concurrent connections, and update ``tally``.
 
     Args:
-        progress: told after each stream how many are done.
-        vault: secrets to keep; the cluster is an open one when the run begins. None: it stays open.
-        alive: asked now and then; what is wrong with the members, which ends the run, or "".
+        progress: Called after each stream with the number of completed streams.
+        vault: The canaries to plant before authentication is enabled. None: authentication stays off.
+        alive: Called periodically. Returns "", or a description of a dead member, which ends the run.
     """
     targets = tuple(e.target for e in endpoints if e.target is not None and e.peer is not None)
     if len(targets) != len(endpoints):
@@ -320,7 +325,7 @@ async def fuzz(
 
 
 def _anywhere(stream: ByteStream, members: int) -> ByteStream:
-    """Without peers to speak to, clients' streams go to the members in turn."""
+    """Assign client streams to members round-robin, for runs without peer endpoints."""
     return ByteStream(
         number=stream.number,
         port=stream.port,

@@ -1,8 +1,8 @@
-"""A well-formed request for every method there is, over gRPC and through the gateway.
+"""The seed corpus: a well-formed request for every method, over gRPC and through the JSON gateway.
 
-They are sent whole: what they ask for is either harmless or forbidden to who asks. On an open cluster they
-aim at the fuzzer's own keys and at users and members that do not exist; on a cluster with authentication at
-what the asking user has no right to see or change.
+These requests are never mutated, and each is either harmless or forbidden to its sender. Without
+authentication they target the fuzzer's keys, and users and members that do not exist. With authentication
+they target objects that the user may not read or change.
 """
 
 from __future__ import annotations
@@ -31,24 +31,24 @@ __all__ = ["PLAIN", "FuzzIdentity", "FuzzTarget", "every", "every_json"]
 
 
 class FuzzTarget(msgspec.Struct, frozen=True, kw_only=True):
-    """What the requests are after."""
+    """The objects that the requests target."""
 
     key: bytes
-    end: bytes  # of a range that holds the key
+    end: bytes  # the end of a range that contains the key
     lease: int
     user: str
     role: str
-    guarded: bool  # the one who asks has no right to it: nothing need be left out
+    guarded: bool  # the sender has no permission, so no method needs to be excluded
 
 
 class FuzzIdentity(msgspec.Struct, frozen=True, kw_only=True):
-    """As whom the streams of a run speak, and what they are after."""
+    """The credentials and the target of a run's streams."""
 
     aim: FuzzTarget
-    tokens: tuple[str, ...]  # of users that have no right to what is aimed at; none: an open cluster
+    tokens: tuple[str, ...]  # of users without access to the target; empty: auth is off
 
     def token(self, rng: random.Random) -> str:
-        """What one request shows; "" is nobody's."""
+        """Return the token for one request; "" for an anonymous request."""
         if not self.tokens or rng.random() < 0.2:
             return ""
         return rng.choice(self.tokens)
@@ -85,7 +85,7 @@ def _delete(aim: FuzzTarget, rng: random.Random) -> rpc.DeleteRangeRequest:
 
 
 def _txn(aim: FuzzTarget, rng: random.Random) -> rpc.TxnRequest:
-    """What is aimed at stands in a compare, in either branch, or in a transaction within."""
+    """Return a transaction with the target in a comparison, in either branch, or in a nested transaction."""
     put = rpc.RequestOp(request_put=_put(aim, rng))
     get = rpc.RequestOp(request_range=_range(aim, rng))
     delete = rpc.RequestOp(request_delete_range=_delete(aim, rng))
@@ -140,7 +140,7 @@ def _permission(aim: FuzzTarget) -> auth_pb2.Permission:
     return auth_pb2.Permission(permType=auth_pb2.Permission.READWRITE, key=aim.key, range_end=aim.end)
 
 
-_STRANGER: Final = 0xBAD  # no member has this id
+_STRANGER: Final = 0xBAD  # no member has this ID
 _KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
 _CLUSTER, _MAINTENANCE = "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/"
 _AUTH, _ELECTION = "/etcdserverpb.Auth/", "/v3electionpb.Election/"
@@ -223,7 +223,7 @@ _MAKE: Final[Mapping[str, _Make]] = {
 }
 assert set(_MAKE) == set(METHODS)
 
-#: What an open cluster would do, to its harm.
+#: Methods that would harm a cluster without authentication.
 _GUARDED_ONLY: Final = (_CLUSTER + "MemberAdd",)
 _PATHS: Final = tuple(sorted(_MAKE))
 _ROUTES: Final = tuple(sorted(ROUTES))
@@ -234,12 +234,12 @@ def _allowed(path: str, aim: FuzzTarget) -> bool:
 
 
 def every(rng: random.Random, aim: FuzzTarget) -> tuple[str, bytes]:
-    """A method's path and a request for it, serialised."""
+    """Return the path of a random method and a serialized request for it."""
     path = rng.choice([path for path in _PATHS if _allowed(path, aim)])
     return path, _MAKE[path](aim, rng).SerializeToString()
 
 
 def every_json(rng: random.Random, aim: FuzzTarget) -> tuple[str, str]:
-    """A gateway's path without its prefix and a request for it as JSON."""
+    """Return a random gateway path, without its prefix, and a JSON request for it."""
     route = rng.choice([route for route in _ROUTES if _allowed(ROUTES[route], aim)])
     return route, to_json(_MAKE[ROUTES[route]](aim, rng))

@@ -1,10 +1,10 @@
-"""The byte streams of ``tercet fuzz``: each a function of a seed and its number, to be sent again at will.
+"""The byte streams of ``tercet fuzz``. Each is determined by a seed and its number, so it can be replayed.
 
-A stream is what a hostile or broken client sends over one connection, cut into writes, and how it ends. Most
-begin as something valid and are then damaged in a few places, because what is wrong everywhere is refused
-at the first byte and tests nothing else. Two rules keep the verdict meaningful: no stream may spell a legal
-request that changes the keys of the other clients (what deletes is sent undamaged and for own keys only),
-and no stream forges a legal Raft message in a member's name (who can do that is a member).
+A stream is what a hostile or faulty client sends on one connection, split into writes, and how it closes.
+Most streams are valid input with a few mutations, because fully random input is rejected at the first byte.
+Two rules prevent false alarms. No stream may form a valid request that changes other clients' keys, so
+deletions are sent unmodified and only for the fuzzer's keys. And no stream forges a valid Raft message from a
+member, because a sender that can do that is a member.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from .seed_corpus import PLAIN, FuzzIdentity
 __all__ = ["ByteStream", "Ending", "Port", "stream_of"]
 
 Port: TypeAlias = Literal["client", "peer"]
-#: What the sender does after its last byte: close, close its sending half and read on, reset, or wait a bit.
+#: What the sender does after its last byte: close, half-close and keep reading, reset, or wait briefly.
 Ending: TypeAlias = Literal["close", "half", "reset", "wait"]
 
 _ENDINGS: Final[tuple[Ending, ...]] = ("close", "half", "half", "half", "reset", "wait")
 
 
 class ByteStream(msgspec.Struct, frozen=True, kw_only=True):
-    """One connection's worth of bytes."""
+    """The bytes of one connection."""
 
     number: int
     port: Port
-    member: int  # which member is dialled, counted from 0
+    member: int  # the index of the member to dial
     kind: str  # the generator, e.g. "http2/flip"
     chunks: tuple[bytes, ...]  # one write each
     ending: Ending
 
     @property
     def size(self) -> int:
-        """Bytes in all."""
+        """The total number of bytes."""
         return sum(map(len, self.chunks))
 
 
@@ -55,7 +55,7 @@ _CLIENT: Final[tuple[tuple[int, Callable[[random.Random, FuzzIdentity], tuple[st
 
 
 def _chunks(rng: random.Random, data: bytes) -> tuple[bytes, ...]:
-    """Cut into a few writes; most streams are one."""
+    """Split ``data`` into a few writes. Most streams use a single write."""
     if len(data) < 2 or rng.random() < 0.7:
         return (data,) if data else ()
     cuts = sorted({rng.randrange(1, len(data)) for _ in range(rng.randrange(1, 5))})
@@ -65,11 +65,11 @@ def _chunks(rng: random.Random, data: bytes) -> tuple[bytes, ...]:
 def stream_of(
     seed: int, number: int, targets: tuple[PeerTarget, ...], guise: FuzzIdentity = PLAIN
 ) -> ByteStream:
-    """Make stream ``number`` of a run.
+    """Generate stream ``number`` of a run.
 
     Args:
-        targets: what a stranger can know of each member; empty: nothing is sent to peer ports.
-        guise: as whom clients speak.
+        targets: The public peer information of each member. Empty: no stream goes to a peer port.
+        guise: The credentials and the target of client streams.
     """
     rng = random.Random(f"{seed}/stream/{number}")
     member = rng.randrange(max(1, len(targets)))

@@ -1,4 +1,4 @@
-"""Requests of API 2: keys, parameters and forms of every kind, right and wrong."""
+"""Generate v2 API requests with valid and invalid keys, parameters and forms."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ _PAGES: Final = (
 
 
 def v2_requests(rng: random.Random) -> bytes:
-    """Up to four requests for one connection; they change nothing but keys below ``/fuzz``."""
+    """Return up to 4 requests for one connection. They change only keys under ``/fuzz``."""
     return b"".join(_request(rng) for _ in range(rng.randrange(1, 5)))
 
 

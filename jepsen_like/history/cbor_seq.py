@@ -1,8 +1,8 @@
-"""What leaves the program: a CBOR sequence that says what it is, and at its end that it is whole.
+"""A self-describing CBOR sequence with an end marker, used for exported files.
 
-The first item is a map with ``format`` and ``version``, the last one ``{"end": n}`` with the number of items
-between them: a file that was cut anywhere is told from one that ended. Every language has a reader, and
-``python -m cbor2.tool --sequence FILE`` prints one.
+The first item is a map with ``format`` and ``version``. The last is ``{"end": n}``, where n is the number of
+items in between, so truncation at any point is detected. CBOR readers exist for every language, and ``python
+-m cbor2.tool --sequence FILE`` prints a file.
 
 Source: RFC 8742 (CBOR sequences), RFC 8949.
 """
@@ -20,18 +20,18 @@ __all__ = ["is_sequence", "read_sequence", "write_sequence"]
 
 
 def is_sequence(data: bytes) -> bool:
-    """Whether the data can only be a sequence: it begins with a map, which no text does."""
+    """Return whether the data starts with a CBOR map, which no text does."""
     return 0xA0 <= data[0] <= 0xBF if data else False
 
 
 def write_sequence(format_: str, version: int, items: Iterable[object], **about: object) -> Iterator[bytes]:
-    """The bytes of a sequence, item by item.
+    """Yield the encoded items of a sequence.
 
     Args:
-        format_: what the items are, e.g. ``tercet-history``.
-        version: of that format, from 1; it rises when an older reader would read something wrong.
-        items: structs of msgspec, or what CBOR has itself.
-        about: more for the first item.
+        format_: The name of the format, e.g. ``tercet-history``.
+        version: The format's version, from 1. Increment it if an older reader would misread the data.
+        items: msgspec structs or native CBOR values.
+        about: Additional fields for the first item.
     """
     yield cbor2.dumps({"format": format_, "version": version, **_plain(about)})
     count = 0
@@ -45,11 +45,11 @@ def _plain(value: object) -> Any:
 
 
 def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[dict[str, Any], list[Any]]:
-    """The first item of a sequence, and the others as values of a type.
+    """Return a sequence's header item, and the remaining items converted to ``type_``.
 
     Raises:
-        ValueError: it is something else, of another version, cut off, or an item is wrong; the message says
-            which one, counted from 1.
+        ValueError: The format or version differs, the data is truncated, or an item is invalid. The message
+            gives the item's number, counted from 1.
     """
     stream = io.BytesIO(data)
     decoder = cbor2.CBORDecoder(stream)
@@ -63,7 +63,7 @@ def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[
         item = _next(decoder, len(items) + 1)
         if isinstance(item, dict) and item.keys() == {"end"}:
             if item["end"] != len(items):
-                raise ValueError(f"{item['end']} items were written, {len(items)} are here")
+                raise ValueError(f"{item['end']} items were written, but {len(items)} were read")
             if stream.tell() != len(data):
                 raise ValueError(f"item {len(items) + 1} ends the sequence, but more data follows")
             return about, items
@@ -77,6 +77,6 @@ def _next(decoder: cbor2.CBORDecoder, number: int) -> Any:
     try:
         return decoder.decode()
     except cbor2.CBORDecodeEOF:
-        raise ValueError(f"the file is cut off: it ends before item {number} does") from None
+        raise ValueError(f"the file is truncated in item {number}") from None
     except cbor2.CBORDecodeError as error:
-        raise ValueError(f"item {number} is no CBOR: {error}") from None
+        raise ValueError(f"item {number} is not valid CBOR: {error}") from None

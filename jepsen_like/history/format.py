@@ -1,15 +1,15 @@
-"""Histories: what clients asked, what they were told, and when.
+"""Histories: the clients' requests and responses, with their times.
 
-A history is a list of operations. Each has a time of invocation and, unless its outcome is unknown, a
-time of return; both are integers on one observer's clock, in nanoseconds where the recording had a clock
-and positions in the log where it had none. Every point of time is used once, so "A returned before B was
-invoked" is never a matter of ties. The outcome is one of three: ``ok``; ``fail`` (definite: it had no
-effect); ``info`` (unknown: it may take effect at any time after its invocation, or never).
+A history is a list of operations. Each has an invocation time and, unless it is indeterminate, a return time.
+Times are integers on one observer's clock: nanoseconds if the recording had a clock, otherwise positions in
+the log. All times are distinct, so "A returned before B was invoked" has no ties. As in Jepsen, the outcome
+is ``ok``, ``fail`` (definitely no effect) or ``info`` (indeterminate: it may take effect at any time after
+its invocation, or never).
 
-Watch streams are part of a history, too: what each delivered, batch by batch.
+A history also contains the watch streams, with every batch that they delivered.
 
-On disk a history is a CBOR sequence (``sequence``) or JSON lines: one ``Header`` first, then one operation or
-watch after the other, in the order in which they were finished. Values are frozen; containers are tuples.
+On disk, a history is a CBOR sequence (``cbor_seq``) or JSON lines: a ``Header``, followed by the operations
+and watches in completion order. Values are frozen, and containers are tuples.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False)
 
 
 class Kv(_Record, frozen=True, array_like=True):
-    """One key as etcd shows it. ``version`` counts the puts since ``create_revision``, from 1."""
+    """A key as etcd returns it. ``version`` counts the puts since ``create_revision``, from 1."""
 
     key: str
     value: str
@@ -65,10 +65,10 @@ class Kv(_Record, frozen=True, array_like=True):
 
 
 class View(_Record, frozen=True, omit_defaults=True):
-    """How a get wants its range shown; "" and 0 are etcd's own defaults.
+    """The range options of a get. "" and 0 are etcd's defaults.
 
-    ``order`` is ascend or descend, ``target`` key, version, create, mod or value. The bounds are on the
-    revisions of the keys that are shown, both ends included.
+    ``order`` is ascend or descend. ``target`` is key, version, create, mod or value. The inclusive bounds
+    filter the returned keys by revision.
     """
 
     limit: int = 0
@@ -83,9 +83,9 @@ class View(_Record, frozen=True, omit_defaults=True):
 
 
 class Comparison(_Record, frozen=True, array_like=True):
-    """One guard of a transaction: ``target`` is value, version, create, mod or lease, ``relation`` = != < >.
+    """A transaction guard. ``target`` is value, version, create, mod or lease; ``relation`` is = != < or >.
 
-    With a ``range_end`` every key of the range must hold.
+    With a ``range_end``, the comparison must hold for every key in the range.
     """
 
     key: str
@@ -96,9 +96,9 @@ class Comparison(_Record, frozen=True, array_like=True):
 
 
 class Request(_Record, frozen=True, array_like=True):
-    """What is asked of the keys, alone or as a step of a transaction: ``f`` is put, get, delete or txn.
+    """A key-value request or transaction step. ``f`` is put, get, delete or txn.
 
-    The fields are those of ``Operation``.
+    See ``Operation`` for the fields.
     """
 
     f: str
@@ -114,7 +114,7 @@ class Request(_Record, frozen=True, array_like=True):
 
 
 class Txn(_Record, frozen=True, tag="txn"):
-    """A transaction as asked: ``then`` when every comparison holds, else ``otherwise``."""
+    """A transaction request: run ``then`` if every comparison holds, else ``otherwise``."""
 
     compare: tuple[Comparison, ...]
     then: tuple[Request, ...] = ()
@@ -122,12 +122,12 @@ class Txn(_Record, frozen=True, tag="txn"):
 
 
 class Response(_Record, frozen=True, omit_defaults=True, tag="answer"):
-    """What etcd answered.
+    """An etcd response.
 
-    ``revision`` is the header's (0 inside a transaction's answers). ``kvs`` are a get's results, or the
-    previous values that a put or delete was asked to return. ``count`` is a get's or delete's count, -1
-    when it was not recorded, and ``more`` says that a limit cut some off. ``succeeded`` and ``answers``
-    belong to transactions.
+    ``revision`` is the header revision (0 in the responses of transaction steps). ``kvs`` holds a get's
+    results, or the previous values that a put or delete requested. ``count`` is the count of a get or delete,
+    or -1 if it was not recorded. ``more`` means that the limit truncated the results. ``succeeded`` and
+    ``answers`` apply to transactions.
     """
 
     revision: int = 0
@@ -153,12 +153,12 @@ Result: TypeAlias = bool | Scalar | tuple[Scalar, ...] | Response
 
 
 class Operation(_Record, frozen=True, omit_defaults=True, tag="op", tag_field="type"):
-    """One call of one process.
+    """One operation of one process.
 
-    ``f`` and ``value`` are what was asked: read, write, cas (value: the pair from, to), put, append, get,
-    delete, txn. ``result`` is what came back. ``returned`` is None when and only when the outcome is info.
-    ``serializable`` marks a read that may be stale; ``at`` is the past revision that a get asked for (0:
-    the present). ``range_end`` is etcd's: "" for one key. ``keep`` is what a put leaves as it is: "", value,
+    ``f`` and ``value`` are the request: read, write, cas (value: the pair expected, new), put, append, get,
+    delete or txn. ``result`` is the response. ``returned`` is None if and only if the outcome is info.
+    ``serializable`` marks a read that may be stale. ``at`` is the revision that a get requested (0: the
+    latest). ``range_end`` is as in etcd: "" for one key. ``keep`` is what a put leaves unchanged: "", value,
     lease or both.
     """
 
@@ -177,12 +177,12 @@ class Operation(_Record, frozen=True, omit_defaults=True, tag="op", tag_field="t
     lease: int = 0
     keep: str = ""
     view: View | None = None
-    member: str = ""  # who was asked
-    error: str = ""  # why the outcome is not ok; when it is, what a user's own workload found wrong
+    member: str = ""  # the member that received the request
+    error: str = ""  # why the outcome is not ok; if it is ok, an anomaly that the workload found
 
 
 class WatchEvent(_Record, frozen=True, omit_defaults=True):
-    """One event of a watch. A delete's ``kv`` carries the key and the revision of the deletion only."""
+    """One watch event. The ``kv`` of a delete has only the key and the revision of the deletion."""
 
     f: Literal["put", "delete"]
     kv: Kv
@@ -193,16 +193,16 @@ class WatchBatch(_Record, frozen=True, omit_defaults=True):
     """One response of a watch stream. Without events it is a progress notification."""
 
     time: int
-    revision: int  # the header's
+    revision: int  # header revision
     events: tuple[WatchEvent, ...] = ()
 
 
 class Watch(_Record, frozen=True, omit_defaults=True, tag="watch", tag_field="type"):
-    """One watch from its creation to its end: what was asked and every batch in the order of arrival.
+    """One watch over its lifetime: the request and every batch in arrival order.
 
-    ``start_revision`` 0 means from ``created_revision`` + 1 on. ``compact_revision`` is set when the server
-    cancelled the watch because its start had been compacted. ``owed`` is a revision that it had time to tell
-    of, after everything was healed, and did not; 0: there was none.
+    ``start_revision`` 0 means ``created_revision`` + 1. ``compact_revision`` is set if the server canceled
+    the watch because its start revision was compacted. ``owed`` is a revision that the watch failed to
+    deliver in time after all faults had healed, or 0.
     """
 
     process: int
@@ -212,7 +212,7 @@ class Watch(_Record, frozen=True, omit_defaults=True, tag="watch", tag_field="ty
     start_revision: int = 0
     created_revision: int = 0
     prev_kv: bool = False
-    filters: tuple[Literal["put", "delete"], ...] = ()  # kinds of event that are NOT wanted
+    filters: tuple[Literal["put", "delete"], ...] = ()  # event types to EXCLUDE
     batches: tuple[WatchBatch, ...] = ()
     compact_revision: int = 0
     member: str = ""
@@ -220,16 +220,19 @@ class Watch(_Record, frozen=True, omit_defaults=True, tag="watch", tag_field="ty
 
 
 class Header(_Record, frozen=True, omit_defaults=True, tag="history", tag_field="type"):
-    """The first line of a file: which model checks it, and what is known of the store at the start.
+    """The first item of a history: its model and what is known about the store.
 
-    ``closed`` says that nobody else wrote to the store, so every revision must be accounted for. ``healed``
-    is the time from which on nothing was broken any more; 0: not known. ``fast_clocks`` is the share by which
-    the members' clocks may have run fast, 1 when they may have leapt anywhere. ``compactions`` are the times
-    at which one was asked for, and its revision. ``offices`` are the times at which a leader took office, and
-    ``handover_seconds`` what of a lease's counted time each of these may cost; 0: all of it. ``features``:
-    who else wrote to the store, below ``g/`` only: revisions may be theirs, keys elsewhere never are.
-    ``retention``: members compact by themselves what is older than so many seconds; 0: they never do.
-    ``initial``: the value of every register before its first write (register models only).
+    Attributes:
+        closed: The store had no other writers, so every revision must be accounted for.
+        healed: The time at which all faults had healed; 0 if unknown.
+        fast_clocks: The fraction by which members' clocks may have run fast; 1 if they may have jumped.
+        compactions: (time, revision) of each requested compaction.
+        offices: The times at which a new leader took over.
+        handover_seconds: How much of a lease's elapsed time a leader change may lose; 0 means all of it.
+        features: The feature workloads that also wrote to the store. They create revisions, but change only
+            keys under ``g/``.
+        retention: The auto-compaction retention in seconds; 0 if disabled.
+        initial: The value of every register before its first write (register models only).
     """
 
     model: str = "etcd"
@@ -248,7 +251,7 @@ class Header(_Record, frozen=True, omit_defaults=True, tag="history", tag_field=
 
 
 class History(msgspec.Struct, frozen=True):
-    """A whole recording."""
+    """A complete recording."""
 
     operations: tuple[Operation, ...]
     watches: tuple[Watch, ...] = ()
@@ -256,7 +259,7 @@ class History(msgspec.Struct, frozen=True):
 
     @property
     def compactions(self) -> list[tuple[int, int]]:
-        """When somebody asked for one, and of which revision; whatever became of it."""
+        """(time, revision) of every requested compaction, regardless of its outcome."""
         asked = ((o.invoke, o.at) for o in self.operations if o.f == "compact")
         return sorted((*self.header.compactions, *asked))
 
@@ -267,13 +270,13 @@ class History(msgspec.Struct, frozen=True):
 #: Raises ``ValueError`` for an operation that cannot be checked in a history with this header.
 Validator: TypeAlias = Callable[[Header, Operation], None]
 
-#: What the first item of a history's file says.
+#: The format name in the first item of a history file.
 FORMAT = "tercet-history"
 _decoder: msgspec.json.Decoder[Header | Operation | Watch] = msgspec.json.Decoder(Header | Operation | Watch)
 
 
 def encode(history: History) -> bytes:
-    """The history as a CBOR sequence."""
+    """Encode a history as a CBOR sequence."""
     return b"".join(write_sequence(FORMAT, 1, (history.header, *history.operations, *history.watches)))
 
 

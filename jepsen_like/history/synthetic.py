@@ -1,8 +1,8 @@
-"""Histories made up: what an honest store would have answered under load, and the same with one lie.
+"""Synthetic histories: the responses of a correct store under load, optionally with one injected anomaly.
 
-For measuring the checkers and for testing that they notice. ``etcd_history`` plays clients against a store
-in memory on a made-up clock; some answers get lost, and of those some were applied. ``LIES`` are the ways
-to break such a history; each returns a history that is certainly wrong, or None when it finds no place.
+They are used to benchmark and test the checkers. ``etcd_history`` simulates clients of an in-memory store on
+a fake clock. Some responses are lost, and some of those operations take effect. ``LIES`` holds the anomaly
+injectors. Each returns a history that is certainly invalid, or None if it finds no suitable operation.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ def etcd_history(
     txns: float = 0.1,
     closed: bool = True,
 ) -> History:
-    """A valid history of ``operations`` calls; ``lost`` is the share whose outcome stays unknown."""
+    """Return a valid history of ``operations`` operations, of which the fraction ``lost`` is
+    indeterminate.
+    """
     return _Play(random.Random(f"{seed}/synthetic"), processes, keys, lost, deletes, txns).run(
         operations, seed, closed
     )
@@ -46,7 +48,7 @@ class _Play:
         self.serial = 0
 
     def run(self, count: int, seed: int, closed: bool) -> History:
-        """Each call takes effect at one instant between its invocation and its return."""
+        """Generate the history. Each operation takes effect at one instant between invocation and return."""
         draw = self.draw
         ready = [draw.randrange(1, 1000) for _ in range(self.processes)]
         names = list(range(self.processes))
@@ -61,7 +63,7 @@ class _Play:
         instants.sort()
         taken: list[Operation] = []
         for number, (_, invoke, returned, process) in enumerate(instants):
-            # Every point of time is used once: room for the number of the call below the made-up clock.
+            # Make all times distinct by putting the operation's number in the low digits.
             start, end = (invoke * count + number) * 2, (returned * count + number) * 2 + 1
             taken.append(self._call(process, start, end))
         taken.sort(key=lambda o: o.returned or o.invoke)
@@ -144,7 +146,7 @@ def _reads(history: History) -> list[tuple[int, Operation, Response]]:
 
 
 def _stale_read(history: History, draw: random.Random) -> History | None:
-    """A read that claims to have seen an older revision than one answered before it began."""
+    """Make a read return a revision older than one that was returned before its invocation."""
     reads = _reads(history)
     draw.shuffle(reads)
     for position, read, answer in reads:
@@ -160,7 +162,7 @@ def _stale_read(history: History, draw: random.Random) -> History | None:
 
 
 def _wrong_value(history: History, draw: random.Random) -> History | None:
-    """A read that shows a value nobody wrote."""
+    """Make a read return a value that was never written."""
     reads = [read for read in _reads(history) if read[2].kvs]
     if not reads:
         return None
@@ -172,7 +174,7 @@ def _wrong_value(history: History, draw: random.Random) -> History | None:
 
 
 def _lost_key(history: History, draw: random.Random) -> History | None:
-    """A read that does not show a key which was there."""
+    """Make a read omit an existing key."""
     reads = [read for read in _reads(history) if read[2].kvs]
     unknown_deletes = {o.key for o in history.operations if o.outcome == "info" and o.f == "delete"}
     reads = [read for read in reads if read[1].key not in unknown_deletes]
@@ -184,7 +186,7 @@ def _lost_key(history: History, draw: random.Random) -> History | None:
 
 
 def _lost_write(history: History, draw: random.Random) -> History | None:
-    """A write that was answered and then denied: some later read skips it."""
+    """Mark a write as failed although a read observed it."""
     for position, operation in enumerate(history.operations):
         if operation.f == "put" and isinstance(operation.result, Response):
             revision = operation.result.revision
@@ -199,7 +201,7 @@ def _lost_write(history: History, draw: random.Random) -> History | None:
 
 
 def _same_revision(history: History, draw: random.Random) -> History | None:
-    """Two writes that were told the same revision."""
+    """Give two writes the same revision."""
     puts = [
         (position, o, o.result)
         for position, o in enumerate(history.operations)

@@ -1,7 +1,7 @@
-"""A few operations drawn as text: one line each, what was asked and answered, and a bar in time.
+"""Draw a few operations as a text timeline: one line each, with a bar, the request and the response.
 
-Time is squeezed to the order of events, so that a core found in an hour of history still fits a terminal.
-A bar that ends in ``~`` has no return: its outcome is unknown.
+Time is compressed to the order of events, so that a core from an hour of history still fits a terminal. A bar
+that ends in ``~`` is an indeterminate operation.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from .format import Comparison, Kv, Operation, Request, Response, Txn
 
 __all__ = ["describe", "draw", "shown"]
 
-_LONGEST = 40  # characters of a text that is shown whole
+_LONGEST = 40  # longer strings are abbreviated
 _WIDTH = 40
 
 
 def shown(value: object) -> str:
-    """A value as a person wants to read it: a long text by its beginning and its length."""
+    """Format a value, abbreviating a long string to its beginning and its length."""
     if isinstance(value, str) and len(value) > _LONGEST:
         return f"{value[:16]!r}... ({len(value):,} characters)"
     return repr(value)
 
 
 def describe(operation: Operation) -> str:
-    """One operation in words, e.g. ``put k1 'v7' -> revision 9``."""
+    """Describe one operation, e.g. ``put k1 'v7' -> revision 9``."""
     words = [operation.f]
     if operation.key:
         words.append(operation.key + (f"..{operation.range_end!r}" if operation.range_end else ""))
@@ -42,7 +42,7 @@ def describe(operation: Operation) -> str:
         words.append("-> unknown")
     elif isinstance(operation.result, Response):
         words.append("-> " + _answer(operation.result))
-    elif operation.f == "client" and operation.result:  # of a user's own workload, in its own words
+    elif operation.f == "client" and operation.result:  # a user workload's own description
         words.append(f"-> {operation.result}")
     elif operation.f in ("read", "get") or operation.result is False:
         words.append(f"-> {shown(operation.result)}")
@@ -84,7 +84,7 @@ def _kv(kv: Kv) -> str:
 
 
 def draw(operations: Sequence[Operation]) -> list[str]:
-    """The operations in the order of invocation, one line each, with bars in squeezed time."""
+    """Return one line per operation, in invocation order, with bars in compressed time."""
     if not operations:
         return []
     ordered = sorted(operations, key=lambda o: o.invoke)

@@ -1,4 +1,4 @@
-"""Planted bugs, by name: what the harness must find. The shipped code has no switch for them."""
+"""Planted bugs (mutations) that the harness must detect. Production code has no switch for them."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ MUTATIONS: dict[str, Mutation] = {
 
 
 def resolve_mutation(name: str) -> Mutation:
-    """The mutation of that name.
+    """Return the mutation called ``name``.
 
     Raises:
-        ValueError: there is none; the message lists those there are.
+        ValueError: There is no such mutation. The message lists the valid names.
     """
     if name not in MUTATIONS:
         raise ValueError(no_such("planted bug", name, MUTATIONS))

@@ -1,5 +1,4 @@
-"""Planted bugs of members that forget the past by themselves: auto-compaction-ignores-retention and
-watch-skips-compacted of the bug zoo."""
+"""Planted bugs related to automatic compaction."""
 
 from __future__ import annotations
 
@@ -39,17 +38,17 @@ def _b41() -> AbstractContextManager[None]:
 MUTATIONS = (
     Mutation(
         "auto-compaction-ignores-retention",
-        "a slip",
-        "Automatic compaction forgets all up to now, not what is older than the retention.",
-        "automatic compaction, and a read of what was there a moment ago",
+        "hypothetical",
+        "Automatic compaction compacts to the current revision and ignores the retention period.",
+        "automatic compaction, and a read at a recent revision",
         _b40,
         world="simulated",
     ),
     Mutation(
         "watch-skips-compacted",
-        "a slip",
-        "A watch whose past is compacted goes on with what is left, and says nothing of it.",
-        "automatic compaction, and a watch from before",
+        "hypothetical",
+        "A watch whose start revision was compacted silently resumes at the compaction revision.",
+        "automatic compaction, and a watch from an older revision",
         _b41,
         world="simulated",
     ),

@@ -1,5 +1,4 @@
-"""Planted bugs that clients see as lost or doubled writes: retry-non-idempotent and log-dropped-on-restart
-of the bug zoo."""
+"""Planted bugs that clients observe as lost or duplicated writes."""
 
 from __future__ import annotations
 
@@ -50,16 +49,16 @@ MUTATIONS = (
     Mutation(
         "retry-non-idempotent",
         "Jepsen jetcd 0.8.2",
-        "The client repeats every call whose outcome it does not know, writes and transactions, too.",
-        "a connection lost between a write and its answer",
+        "The client retries every request with an unknown outcome, including non-idempotent writes.",
+        "a connection lost between a write and its response",
         _b35,
         world="simulated",
     ),
     Mutation(
         "log-dropped-on-restart",
         "Jepsen Redis-Raft",
-        "A member that starts from the state it has applied takes the log behind it for void.",
-        "writes, and a majority that falls and comes back before it has applied them durably",
+        "A restarted member discards the log entries after its persisted applied state.",
+        "writes, and a majority that crashes and restarts before it has durably applied them",
         _b36,
         world="simulated",
     ),

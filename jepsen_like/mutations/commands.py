@@ -1,4 +1,4 @@
-"""``tercet campaign zoo``: every planted bug is to be found, shrunk and replayed; the tables of that."""
+"""``tercet campaign zoo``: find, shrink and replay every planted bug, and print the results as tables."""
 
 from __future__ import annotations
 
@@ -22,24 +22,25 @@ def _known(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tup
         raise click.BadParameter(str(error)) from error
 
 
-@click.command("zoo", short_help="Find, shrink, replay every planted bug.")
+@click.command("zoo", short_help="Find, shrink and replay every planted bug.")
 @click.option(
     "--world", type=click.Choice(["both", "explored", "simulated"]), default="both", show_default=True
 )
 @click.option("--mutation", "chosen", multiple=True, metavar="NAME", callback=_known,
-              help=f"Only this one: {', '.join(MUTATIONS)}.")  # fmt: skip
+              help=f"Test only this bug: {', '.join(MUTATIONS)}.")  # fmt: skip
 @click.option("--seed", type=int, default=0, show_default=True, help="The first seed.")
 @click.option("--minutes", type=click.FloatRange(min=0.0), default=2.0, show_default=True,
-              help="At most for each bug and world.")  # fmt: skip
+              help="Time limit for each bug in each world.")  # fmt: skip
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True,
               help="Processes.")  # fmt: skip
 @click.option("--starts", type=click.IntRange(1, 1000), default=1, show_default=True,
-              help="Hunt from so many seeds, in the explored world; tell median and worst.")  # fmt: skip
+              help="Search from this many start seeds in the explored world; report median and worst "
+                  "time.")  # fmt: skip
 @click.option("--replays", type=click.IntRange(min=1), default=100, show_default=True,
-              help="Of each shrunk schedule.")  # fmt: skip
+              help="How many times to replay each shrunk schedule.")  # fmt: skip
 @click.option("--exhaustive", is_flag=True,
               help="Also search every interleaving of each bug's small scope.")  # fmt: skip
-@click.option("--json", "as_json", is_flag=True, help="One object a line.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def zoo(
     world: str,
     chosen: tuple[str, ...],
@@ -51,9 +52,9 @@ def zoo(
     exhaustive: bool,
     as_json: bool,
 ) -> None:
-    """Plant every known bug in turn; find it, shrink it, replay it; print the table.
+    """Plant each known bug in turn; find, shrink and replay it; and print a table.
 
-    In the explored world every bug must be found. Exit code 0 when it was so, else 1.
+    Every bug must be found in the explored world. The exit code is 0 if so, and 1 otherwise.
     """
     names = chosen or tuple(MUTATIONS)
     missed = False
@@ -76,16 +77,16 @@ def zoo(
 
 
 def _show_explored(found: Iterator[Row], as_json: bool) -> bool:
-    """Print the rows; True when one is not as it must be."""
+    """Print the rows. Return True if a bug was not found, did not replay, or fails without its mutation."""
     rows = []
     try:
         for row in found:
             rows.append(row)
             if as_json:
                 echo_json({"world": "explored", "row": row})
-    finally:  # after an interrupt, too
+    finally:  # also after Ctrl-C
         if rows and not as_json:
-            click.echo("explored world: the bare core\n" + as_table(rows))
+            click.echo("explored world: the Raft core only\n" + as_table(rows))
     return any(not (row.found and row.replayed and row.shipped_valid) for row in rows)
 
 
@@ -93,14 +94,16 @@ def _catches(
     names: tuple[str, ...], seed: int, minutes: float, jobs: int, replays: int
 ) -> Iterator[MutationResult]:
     for name in names:
-        click.echo(f"hunting {name} in the simulated world", err=True)
+        click.echo(f"searching for {name} in the simulated world", err=True)
         yield hunt_simulated(
             name, first_seed=seed, seeds=100_000, minutes=minutes, jobs=jobs, replays=replays
         )
 
 
 def _show_simulated(found: Iterator[MutationResult], as_json: bool) -> bool:
-    """Print the catches; True when one is not as it must be."""
+    """Print the results. Return True if a bug was not found, did not replay, or fails without its
+    mutation.
+    """
     catches = []
     try:
         for catch in found:
@@ -110,7 +113,7 @@ def _show_simulated(found: Iterator[MutationResult], as_json: bool) -> bool:
     finally:
         if catches and not as_json:
             click.echo(
-                "\nsimulated world: members, disks, sockets and clients; three and five members in turn"
+                "\nsimulated world: members, disks, sockets and clients; alternating between 3 and 5 members"
             )
             click.echo("\n".join(_catch_table(catches)))
     return any(not (catch.found and catch.replayed and catch.shipped_valid) for catch in catches)

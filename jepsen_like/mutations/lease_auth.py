@@ -1,5 +1,4 @@
-"""Planted bugs of leases and of authentication: auth-off-after-restart, deposed-leader-expires-leases and
-lease-checkpoint-lost of the bug zoo."""
+"""Planted bugs in leases and authentication."""
 
 from __future__ import annotations
 
@@ -57,7 +56,7 @@ def _b31() -> Iterator[None]:
 
 
 def _checkpoint_nothing(self: Lessor, lease_id: int, remaining: int) -> None:
-    """Everybody forgets what was left."""
+    """Discard the lease's remaining TTL."""
 
 
 def _b32() -> AbstractContextManager[None]:
@@ -68,24 +67,24 @@ MUTATIONS = (
     Mutation(
         "auth-off-after-restart",
         "etcd 14571",
-        "A member that starts from its disk takes authentication to be off.",
-        "authentication on, a restart, and a request without a user at that member",
+        "A member that restarts from disk treats authentication as disabled.",
+        "auth enabled, a restart, and an unauthenticated request to that member",
         _b25,
         world="simulated",
     ),
     Mutation(
         "deposed-leader-expires-leases",
         "etcd 12528, 15247",
-        "A leader that was replaced goes on counting leases, and what it ends counts in any term.",
-        "a change of leader, and renewals at the new one",
+        "A deposed leader keeps expiring leases, and its expirations are applied in any term.",
+        "a leader change, and renewals at the new leader",
         _b31,
         world="simulated",
     ),
     Mutation(
         "lease-checkpoint-lost",
         "etcd 20273",
-        "What was left of a lease is forgotten, so that every leader starts its whole time anew.",
-        "changes of leader closer together than the lease lasts",
+        "Lease checkpoints are discarded, so every new leader resets each lease to its full TTL.",
+        "leader changes at intervals shorter than the lease's TTL",
         _b32,
         world="simulated",
     ),

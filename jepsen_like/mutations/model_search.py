@@ -1,4 +1,6 @@
-"""The hunt: plant every bug, let the explorer find it, shrink it, replay it, and make a table of that."""
+"""Search for each planted bug with the Raft explorer, shrink and replay the failure, and tabulate the
+results.
+"""
 
 from __future__ import annotations
 
@@ -23,29 +25,29 @@ __all__ = ["SHORT", "Row", "as_table", "hunt"]
 
 
 class Row(msgspec.Struct, frozen=True):
-    """What became of one planted bug."""
+    """The explorer's result for one planted bug."""
 
     name: str
     origin: str
     found: bool
     seeds_tried: int  # the median over ``starts``
     cpu_seconds: float  # until found; the median over ``starts``
-    rule: str  # what it broke; "" when not found
-    deviations: int  # in the schedule that found it
+    rule: str  # the violated rule; "" if not found
+    deviations: int  # actions in the schedule that found it
     shrunk_to: int
     replayed: bool  # the shrunk schedule gives the same digest and violation in each of ``replays`` runs
-    shipped_valid: bool  # the shrunk schedule breaks nothing in the shipped core
+    shipped_valid: bool  # the shrunk schedule passes without the mutation
     replays: int = 0
-    schedule: str = ""  # the shrunk one, for ``tercet sim explore --replay``
+    schedule: str = ""  # the shrunk schedule, for ``tercet sim explore --replay``
     exhaustive: str = ""  # moves and states of the exhaustive search, or why the bug has no scope for it
-    starts: int = 1  # the hunt began anew at so many seeds
-    worst_seconds: float = 0.0  # the longest that one of them took
+    starts: int = 1  # the number of independent searches
+    worst_seconds: float = 0.0  # the duration of the slowest search
 
 
-#: A schedule that does not become as short as this is put aside for that of another failing seed.
+#: If a schedule does not shrink to this length, other failing seeds are tried.
 SHORT = 15
 _OTHER_SEEDS = 12
-_APART = 1_000_000  # seeds between two starts
+_APART = 1_000_000  # seeds between the starts of two searches
 
 
 def hunt(
@@ -60,15 +62,15 @@ def hunt(
     starts: int = 1,
     jobs: int = 1,
 ) -> Iterator[Row]:
-    """Hunt each of ``mutations`` (None: all that are in the core) for at most ``cpu_seconds`` of CPU time.
+    """Search for each of ``mutations`` (None: all bugs in the Raft core) for at most ``cpu_seconds``.
 
     Args:
-        nodes: in clusters of so many; None: as many as the bug needs.
-        replays: how often each shrunk schedule is run again, >= 1.
-        exhaustive: also search the scopes of those bugs that have one.
-        starts: how often each is hunted, from seeds far apart, >= 1; the row tells the median time and the
-            worst, and a bug counts as found when every hunt found it. What the first one found is shrunk.
-        jobs: processes, >= 1; with more than one, the mutations must be those of ``MUTATIONS``.
+        nodes: The cluster size; None: each mutation's own.
+        replays: How many times to replay each shrunk schedule, >= 1.
+        exhaustive: Also run an exhaustive search for each bug that has a scope.
+        starts: The number of independent searches per bug, >= 1. The row reports the median and the worst
+            time. A bug counts as found only if every search finds it. The first search's failure is shrunk.
+        jobs: The number of processes, >= 1. With more than one, the mutations must be in ``MUTATIONS``.
     """
     if mutations is None:
         mutations = [mutation for mutation in MUTATIONS.values() if mutation.world == "both"]
@@ -180,7 +182,7 @@ def _search(mutation: Mutation) -> str:
 
 
 def as_table(rows: Iterable[Row]) -> str:
-    """The rows as text, one line each under a heading, and the times of all in one line."""
+    """Format the rows as a table, followed by a summary line."""
     lines = [
         f"{'bug':<17}{'origin':<28}{'seeds':>7}{'median s':>10}{'worst s':>9}  {'breaks':<21}"
         f"{'deviations':>12}  {'replayed':<10}exhaustive: moves, states"
@@ -200,6 +202,6 @@ def as_table(rows: Iterable[Row]) -> str:
         slowest, worst = max(row.cpu_seconds for row in rows), max(row.worst_seconds for row in rows)
         lines.append(
             f"{sum(row.found for row in rows)} of {len(rows)} found; CPU seconds over {rows[0].starts} "
-            f"starting seeds: the slowest median {slowest:.1f}, the worst of all {worst:.1f}"
+            f"starting seeds: slowest median {slowest:.1f}, worst {worst:.1f}"
         )
     return "\n".join(lines)

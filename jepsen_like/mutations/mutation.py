@@ -1,4 +1,4 @@
-"""What a planted bug is: a name, a story, and a way to put it in place of a part of the core for a while."""
+"""``Mutation``, the description of a planted bug, and helpers that temporarily patch production code."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ __all__ = ["Mutation", "replaced", "rerouted"]
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """A real bug from the history of Raft and etcd, ready to be planted.
+    """A bug that can be planted, usually one from the history of Raft or etcd.
 
-    ``apply()`` is a context manager: inside it the bug is there, for the whole process; after it the
-    shipped code is back, whatever happened.
+    ``apply()`` returns a context manager that activates the bug for the whole process, and always restores
+    the original code at exit.
     """
 
     name: str
     origin: str  # where the bug was first seen
     description: str  # what the mutated code does
-    needs: str  # what a schedule must contain to show it
+    needs: str  # what a schedule must contain to trigger it
     apply: Callable[[], AbstractContextManager[None]]
-    nodes: int = 5  # in which size of cluster the random explorer looks for it
-    world: Literal["both", "simulated"] = "both"  # the explorer has no drivers, disks and clients
-    scope: Scope | None = None  # in which an exhaustive search finds it
-    outside: str = ""  # what it needs that no scope has; only without ``scope``
+    nodes: int = 5  # the cluster size for the random explorer
+    world: Literal["both", "simulated"] = "both"  # the explorer has no drivers, disks or clients
+    scope: Scope | None = None  # the scope in which an exhaustive search finds it
+    outside: str = ""  # without ``scope``: what the bug needs that no scope models
 
 
 @contextmanager
 def replaced(module: ModuleType | type, part: str, mutant: Callable[..., Any]) -> Iterator[None]:
-    """Put ``mutant`` in place of the function ``part`` of a module or class.
+    """Temporarily replace the function ``part`` of a module or class with ``mutant``.
 
     Raises:
-        AttributeError: the module has no such part; nothing was replaced.
+        AttributeError: There is no such attribute. Nothing was replaced.
     """
     original = getattr(module, part)
     setattr(module, part, mutant)
@@ -49,10 +49,10 @@ def replaced(module: ModuleType | type, part: str, mutant: Callable[..., Any]) -
 
 @contextmanager
 def rerouted(table: dict[type, Callable[..., Any]], kind: type, mutant: Callable[..., Any]) -> Iterator[None]:
-    """Put ``mutant`` in place of the handler of ``kind`` in one of the core's tables.
+    """Temporarily replace the handler for ``kind`` in one of the core's dispatch tables with ``mutant``.
 
     Raises:
-        KeyError: the table has no such kind; nothing was replaced.
+        KeyError: The table has no such entry. Nothing was replaced.
     """
     original = table[kind]
     table[kind] = mutant

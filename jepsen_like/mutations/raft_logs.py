@@ -1,5 +1,4 @@
-"""Planted bugs of replication: commit-old-term to commit-beyond-append of the bug zoo, and acknowledging
-before the disk is synced."""
+"""Planted bugs in Raft log replication."""
 
 from __future__ import annotations
 
@@ -99,8 +98,8 @@ def _ack_before_fsync() -> AbstractContextManager[None]:
 HARMLESS = Mutation(
     "start-over",
     "Raft 5.3",
-    "After a refusal the leader starts over from the first entry not acknowledged: slow, but right.",
-    "nothing: this one must not be found",
+    "After a rejection, the leader resends from the first unacknowledged entry, which is slow but correct.",
+    "nothing: this control must not be detected",
     _leader_starts_over,
 )
 
@@ -108,15 +107,15 @@ MUTATIONS = (
     Mutation(
         "commit-old-term",
         "Raft figure 8",
-        "A leader commits an entry of an older term as soon as a majority holds it.",
+        "A leader commits an entry from an earlier term as soon as a majority has stored it.",
         "several leader changes, each with partial replication",
         _b4,
-        outside="four terms, some twenty moves",
+        outside="4 terms, about 20 moves",
     ),
     Mutation(
         "match-from-reject-hint",
         "CCF, NSDI 2025",
-        "A refused append raises the leader's idea of what the follower holds to the refusal's hint.",
+        "A rejected AppendEntries raises the follower's matchIndex to the hint in the rejection.",
         "a follower whose log diverges from a new leader's",
         _b5,
         scope=Scope(terms=3, entries=0),
@@ -124,9 +123,9 @@ MUTATIONS = (
     Mutation(
         "ack-whole-log",
         "CCF, NSDI 2025",
-        "A follower acknowledges its whole log, not just what the request proves to agree. (Shown with a "
-        "leader that starts over from the beginning after a refusal, which is slow but right: the shipped "
-        "leader jumps to the exact place of conflict, where this bug cannot bite.)",
+        "A follower acknowledges its whole log instead of the prefix that the request matched. (The "
+        "leader is also changed to resend from matchIndex after a rejection, which is slow but correct; "
+        "the real leader jumps to the conflict, which masks this bug.)",
         "a follower with a longer, conflicting tail",
         _b6,
         scope=Scope(terms=3, entries=1, batch=1),
@@ -134,24 +133,24 @@ MUTATIONS = (
     Mutation(
         "truncate-without-conflict",
         "CCF, NSDI 2025",
-        "A follower cuts its log behind every append, conflict or not.",
-        "a delayed or repeated old append",
+        "A follower truncates its log on every AppendEntries, even without a conflict.",
+        "a delayed or duplicated AppendEntries",
         _b7,
         scope=Scope(terms=1, entries=2),
     ),
     Mutation(
         "commit-beyond-append",
         "Raft 5.3",
-        "A follower commits up to the leader's commit index, even beyond the last entry of the request.",
-        "a short append, a high commit index, a stale tail",
+        "A follower sets commitIndex to leaderCommit, even beyond the last entry of the request.",
+        "a short AppendEntries, a high commit index and a stale log tail",
         _b8,
         scope=Scope(terms=1, entries=1, beats=1, batch=1),
     ),
     Mutation(
         "ack-before-fsync",
         "etcd 14370 and many others",
-        "A follower acknowledges entries before they are on its disk.",
-        "an acknowledgement, then a crash before the write ends",
+        "A follower acknowledges entries before it has fsynced them.",
+        "an acknowledgment, then a crash before the write completes",
         _ack_before_fsync,
         scope=Scope(terms=1, entries=0),
     ),

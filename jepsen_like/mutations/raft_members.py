@@ -1,5 +1,4 @@
-"""Planted bugs of membership changes and snapshots: overlapping-conf-change to heartbeat-commit-unchecked
-and overlapping-snapshots of the bug zoo."""
+"""Planted bugs in Raft membership changes and snapshots."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ from .mutation import Mutation, replaced, rerouted
 
 __all__ = ["MUTATIONS"]
 
-_step = sys.modules["tercet.core.raft.step"]  # the package's own ``step`` is the function
+_step = sys.modules["tercet.core.raft.step"]  # the package attribute ``step`` is the function
 _careful_may_campaign = election.may_campaign
 _careful_on_append_reply = replication.on_append_reply
 _careful_on_heartbeat = follower.on_heartbeat_request
@@ -136,7 +135,7 @@ def _take_another(state: RaftState, request: SnapshotRequest, duty: EffectsBuild
 
 def _any_installed(state: RaftState, event: SnapshotInstalled, duty: EffectsBuilder) -> RaftState:
     if state.installing is None:
-        raise Corruption(f"a snapshot at {event.index} was loaded that nobody waits for")
+        raise Corruption(f"unexpected snapshot installed at index {event.index}")
     return _careful_installed(state, SnapshotInstalled(state.installing.meta.index), duty)
 
 
@@ -155,59 +154,60 @@ MUTATIONS = (
     Mutation(
         "overlapping-conf-change",
         "Ongaro, raft-dev 2015",
-        "A leader takes a configuration change at once: before it has committed in its own term, and while "
-        "another change is under way. (The first alone cannot bite here: a change takes effect when it is "
-        "applied, and a new leader waits until all that it found in its log is.)",
-        "two changes under way, and a follower that knows of neither",
+        "A leader accepts a configuration change before it has committed in its own term, and while "
+        "another change is pending. (The first fault alone is harmless here: a change takes effect when "
+        "it is applied, and a new leader waits until its whole log is applied.)",
+        "two pending changes, and a follower that has received neither",
         _b9,
         scope=Scope(terms=2, entries=1, changes=(_REMOVE_2, _REMOVE_3)),
     ),
     Mutation(
         "joint-single-majority",
         "CCF, NSDI 2025",
-        "A joint configuration decides by a majority of all its voters instead of one of each group.",
-        "a joint change, and majorities that do not meet",
+        "A joint configuration uses one majority of all voters instead of a majority of each group.",
+        "a joint change, and two majorities that do not intersect",
         _b10,
         scope=Scope(terms=2, entries=1, changes=((*_REMOVE_2, *_REMOVE_3),)),
     ),
     Mutation(
         "campaign-with-unapplied-conf",
         "etcd 7280, raft 456",
-        "A node campaigns although it has not applied a configuration change that it knows to be committed.",
-        "two changes committed, a state machine that stands still on one node",
+        "A node campaigns although it has not applied a committed configuration change.",
+        "two committed changes, and a stalled state machine on one node",
         _b11,
         scope=Scope(terms=2, entries=1, stalls=1, changes=((*_REMOVE_2, *_REMOVE_3),)),
     ),
     Mutation(
         "outgoing-voter-no-campaign",
         "etcd 12359",
-        "In a joint configuration an old voter that is to go may not campaign.",
-        "a joint configuration, a leader that crashes after it has sent an entry to such a voter alone",
+        "In a joint configuration, an outgoing voter never campaigns.",
+        "a joint configuration, and a leader that crashes after replicating an entry only to an outgoing "
+        "voter",
         _b12,
         outside="liveness",
     ),
     Mutation(
         "ack-from-old-session",
         "etcd-raft 349",
-        "An append's answer counts although it comes from an earlier life of the member.",
-        "a member removed, wiped and added again in one term, and a delayed answer",
+        "A leader accepts an AppendEntries response from an earlier incarnation of a member.",
+        "a member that is removed, wiped and re-added within one term, and a delayed response",
         _b13,
-        outside="a disk that is wiped",
+        outside="a wiped disk",
     ),
     Mutation(
         "heartbeat-commit-unchecked",
         "etcd 21178",
-        "A follower believes a heartbeat's commit index, whatever its own log holds.",
-        "a learner removed, wiped and added again, and a delayed heartbeat",
+        "A follower adopts a heartbeat's commit index even if its log is shorter.",
+        "a learner that is removed, wiped and re-added, and a delayed heartbeat",
         _b14,
-        outside="a disk that is wiped",
+        outside="a wiped disk",
     ),
     Mutation(
         "overlapping-snapshots",
         "etcd 18055, 20271",
-        "A follower takes a second snapshot while it loads one, and takes the end of the first for that of "
-        "the second.",
-        "a follower that lags, two snapshots within a short time",
+        "A follower accepts a second snapshot during an install, and treats the first one's completion "
+        "as the second's.",
+        "a lagging follower, and two snapshots in quick succession",
         _b30,
         outside="snapshots",
     ),

@@ -1,4 +1,4 @@
-"""Planted bugs of reads: read-before-term-commit to read-without-quorum of the bug zoo."""
+"""Planted bugs in linearizable reads (ReadIndex and leader leases)."""
 
 from __future__ import annotations
 
@@ -80,23 +80,23 @@ MUTATIONS = (
         "read-before-term-commit",
         "etcd 7331",
         "A leader confirms reads before it has committed an entry of its own term.",
-        "a change of leader, and a read at once",
+        "a leader change, followed immediately by a read",
         _b15,
         scope=Scope(terms=2, entries=0, reads=1),
     ),
     Mutation(
         "read-context-reused",
         "etcd 20418",
-        "Every read round has the same number, so that answers to an old round confirm a new read.",
-        "two reads, and a new leader in between",
+        "Every ReadIndex round has the same number, so responses to an old round confirm a new read.",
+        "two reads with a leader change between them",
         _b16,
         scope=Scope(terms=2, entries=1, reads=2),
     ),
     Mutation(
         "single-node-early-read",
         "etcd-raft 105",
-        "A leader that is alone confirms reads before it has committed in its own term.",
-        "one member, a crash after an acknowledged write, and a read at once",
+        "A single-node leader confirms reads before it has committed an entry of its own term.",
+        "one member, a crash after an acknowledged write, and an immediate read",
         _b17,
         nodes=1,
         scope=Scope(nodes=1, terms=2, entries=1, reads=1, crashes=1, slow_writes=1),
@@ -104,16 +104,16 @@ MUTATIONS = (
     Mutation(
         "leader-lease-too-long",
         "Raft 6.4.1",
-        "A lease is longer than the voters' promise, and the voters do not keep it.",
-        "leases on, a leader cut off, and a read there",
+        "The leader lease outlasts the election timeout, and voters grant votes during it.",
+        "lease reads enabled, and a read at a partitioned leader",
         _b18,
         outside="clocks",
     ),
     Mutation(
         "read-without-quorum",
         "etcd 0.4.1",
-        "A leader answers reads without asking anybody whether it still leads.",
-        "a leader cut off, a new leader that writes, and a read at the old one",
+        "A leader serves reads without confirming its leadership with a quorum.",
+        "a partitioned leader, a write at the new leader, and a read at the old one",
         _b19,
         scope=Scope(terms=2, entries=0, reads=1),
     ),

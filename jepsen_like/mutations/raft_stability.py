@@ -1,4 +1,4 @@
-"""Planted bugs of stability: no-prevote-check-quorum and stale-leader-not-notified of the bug zoo."""
+"""Planted bugs that affect leader stability."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_step = sys.modules["tercet.core.raft.step"]  # the package's own ``step`` is the function
+_step = sys.modules["tercet.core.raft.step"]  # the package attribute ``step`` is the function
 _careful_campaign = election.campaign
 _careful_older_term = _step._older_term
 
@@ -51,16 +51,16 @@ MUTATIONS = (
     Mutation(
         "no-prevote-check-quorum",
         "Howard and Abraham 2020",
-        "Pre-vote and check-quorum do nothing although they are on.",
-        "a node that hears everybody but the leader",
+        "PreVote and CheckQuorum have no effect although they are enabled.",
+        "a node that can reach every node except the leader",
         _b20,
         outside="liveness",
     ),
     Mutation(
         "stale-leader-not-notified",
         "etcd 8334",
-        "A node does not tell a leader of an older term that there is a newer one.",
-        "a node that raised its term while it was cut off",
+        "A node ignores a leader of an older term instead of responding with its newer term.",
+        "a node that increased its term while it was partitioned",
         _b21,
         outside="liveness",
     ),

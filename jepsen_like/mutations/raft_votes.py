@@ -1,4 +1,4 @@
-"""Planted bugs of elections: double-vote, vote-before-fsync and vote-ignores-last-term of the bug zoo."""
+"""Planted bugs in Raft leader election."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ MUTATIONS = (
     Mutation(
         "double-vote",
         "Raft 5.2",
-        "A node grants a vote without looking whom it voted for in this term.",
+        "A node grants a vote without checking whether it has already voted in this term.",
         "two candidates in one term",
         _b1,
         scope=Scope(terms=1, entries=0),
@@ -50,16 +50,16 @@ MUTATIONS = (
     Mutation(
         "vote-before-fsync",
         "Raft 5.2",
-        "A node tells its vote before term and vote are on its disk.",
-        "a vote, a crash before the write ends, a second candidate in the same term",
+        "A node sends its vote before it has fsynced its term and vote.",
+        "a vote, a crash before the write completes, and a second candidate in the same term",
         _b2,
         scope=Scope(terms=1, entries=0, crashes=1, strict=False),
     ),
     Mutation(
         "vote-ignores-last-term",
         "Raft 5.4.1",
-        "A log counts as up to date when it is long enough, whatever the term of its last entry.",
-        "a long stale log against a short newer one",
+        "A voter compares only log lengths and ignores the term of the candidate's last entry.",
+        "a long stale log and a short newer one",
         _b3,
         scope=Scope(terms=3, entries=0),
     ),

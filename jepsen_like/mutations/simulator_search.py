@@ -1,8 +1,8 @@
-"""The bug zoo in the simulated world: plant each bug, find it through the whole stack, shrink, replay.
+"""Search for each planted bug in the full-stack simulator, then shrink and replay the failure.
 
-The explorer hunts in the bare core and is hundreds of times faster (``mutations.hunt``); here the same bugs
-are in members with disks, sockets and clients, and what finds them is what their users would see, or the
-invariants listening at every step.
+The explorer (``mutations.model_search``) runs only the Raft core and is hundreds of times faster. Here the
+bugs run in members with disks, sockets and clients, and are detected by history checkers or by the invariants
+that are checked at every step.
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ __all__ = ["AIMS", "MutationResult", "SearchHint", "hunt_simulated"]
 
 
 class SearchHint(msgspec.Struct, frozen=True):
-    """Where to look for a bug, by its description: scenarios or other faults, cluster sizes taken in turn,
-    what the clients do ("" and 0: as drawn), and who else is there (None: as drawn)."""
+    """Plan settings that make a bug likely to trigger: faults, cluster sizes (used in rotation) and workload.
+
+    "", 0 and None leave a setting to the seed.
+    """
 
     scenarios: str = "scenarios"
     sizes: tuple[int, ...] = (3, 5)
@@ -33,7 +35,7 @@ class SearchHint(msgspec.Struct, frozen=True):
     features: tuple[str, ...] | None = None
 
 
-#: What each bug needs; others get any scenario.
+#: The hint for each bug. A bug without an entry is searched with all scenarios.
 AIMS: Final[Mapping[str, SearchHint]] = MappingProxyType(
     {
         "double-vote": SearchHint("scenarios:split-vote,deposed"),
@@ -82,13 +84,13 @@ AIMS: Final[Mapping[str, SearchHint]] = MappingProxyType(
 
 
 class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of one planted bug. ``faults`` counts those of the schedule that found it."""
+    """The simulator's result for one planted bug. ``faults`` is the length of the schedule that found it."""
 
     mutation: str
     found: bool
     seeds_tried: int
-    seconds: float  # of wall clock until found
-    cpu_seconds: float = 0.0  # of the runs until then
+    seconds: float  # wall-clock time until found
+    cpu_seconds: float = 0.0  # CPU time of the runs until found
     checker: str = ""
     reason: str = ""
     faults: int = 0
@@ -96,8 +98,8 @@ class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
     shrink_runs: int = 0
     replays: int = 0
     replayed: bool = False  # the shrunk plan gives the same digest and verdict in each of ``replays`` runs
-    shipped_valid: bool = False  # the shrunk plan finds nothing in the shipped code
-    plan: Plan | None = None  # the shrunk one
+    shipped_valid: bool = False  # the shrunk plan passes without the mutation
+    plan: Plan | None = None  # the shrunk plan
 
 
 def hunt_simulated(
@@ -111,10 +113,11 @@ def hunt_simulated(
     seconds: float | None = None,
     replays: int = 1,
 ) -> MutationResult:
-    """Hunt one planted bug for so many seeds and minutes at most, in runs of ``seconds`` (None: its aim's).
+    """Search for one planted bug within a seed and a time limit. Each run lasts ``seconds`` (None: the
+    hint's).
 
-    What was found is shrunk, and the short plan carried out ``replays`` >= 1 times more.
-    The scenarios of faults are those that its description asks for; their times and victims are chance.
+    A failure is shrunk, and the shrunk plan is replayed ``replays`` >= 1 times. The bug's hint selects the
+    fault scenarios; their timing and targets are random.
     """
     started = time.monotonic()
     tried, used = 0, 0.0
@@ -155,7 +158,7 @@ def hunt_simulated(
 
 
 def _shipped_stands(plan: Plan) -> bool:
-    """Whether it is the planted bug that fails, and not what it was planted in."""
+    """Return whether the plan passes without the mutation, which shows that the planted bug is the cause."""
     outcome, _ = run_plan(msgspec.structs.replace(plan, mutation=""))
     return outcome.verdict == "valid"
 

@@ -43,7 +43,7 @@ def _b22() -> AbstractContextManager[None]:
 
 
 class _TwoCommits:
-    """A backend that writes how far the rows have come before it writes the rows."""
+    """A backend that commits the applied index separately from, and before, the rows."""
 
     def __init__(self, backend: Backend, probe: Probe) -> None:
         self._backend = backend
@@ -110,15 +110,15 @@ MUTATIONS = (
     Mutation(
         "single-node-skips-fsync",
         "etcd 14370",
-        "A member that is alone counts an entry as durable as soon as it is owed to the disk.",
-        "one member, a write, a power cut before the sync",
+        "A single-node cluster treats an entry as durable as soon as it is queued for writing.",
+        "one member, a write, and a power loss before the fsync",
         _b22,
         world="simulated",
     ),
     Mutation(
         "applied-index-not-atomic",
         "etcd 13766, 14685",
-        "The applied index is written to the backend in a commit of its own, before what was applied.",
+        "The applied index is committed to the backend separately from, and before, the applied data.",
         "a crash between the two commits",
         _b23,
         world="simulated",
@@ -126,15 +126,15 @@ MUTATIONS = (
     Mutation(
         "trust-page-cache",
         "etcd 14143",
-        "Log records that were read at the start count as durable, wherever they were read from.",
-        "slow disks; a majority killed in its syncs, started again, and then without power",
+        "Recovery treats WAL records as durable without an fsync, even if they came from the page cache.",
+        "slow disks; a majority that is killed during fsync, restarts, and then loses power",
         _b24,
         world="simulated",
     ),
     Mutation(
         "compaction-not-atomic",
         "etcd 17780, 18667",
-        "A compaction is only on disk once it is finished, what it drops already before.",
+        "A compaction deletes rows before it persists the compaction revision.",
         "a crash in the middle of a compaction",
         _b29,
         world="simulated",
@@ -142,8 +142,8 @@ MUTATIONS = (
     Mutation(
         "snapshot-replaced-during-install",
         "etcd 18055, 20271",
-        "A snapshot may take the place of another that is just being installed.",
-        "a follower that lags, and two snapshots in a short time",
+        "A new snapshot may replace one that is still being installed.",
+        "a lagging follower, and two snapshots in quick succession",
         _b30,
         world="simulated",
     ),

@@ -1,5 +1,4 @@
-"""Planted bugs of tokens that run out: stream-keeps-expired-token to jwt-expiry-checked-once of the bug
-zoo."""
+"""Planted bugs in the expiry of auth tokens."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ def _use_for_good(self: SimpleTokens, letters: str, index: int, now: float) -> s
 
 
 def _keep_all(self: SimpleTokens, now: float) -> None:
-    """Whoever has logged in once may come back at any time."""
+    """Keep expired tokens."""
 
 
 @contextmanager
@@ -54,24 +53,24 @@ MUTATIONS = (
     Mutation(
         "stream-keeps-expired-token",
         "etcd 11954, 13413",
-        "A watch that begins anew, and who renews a lease, go on with a token that has run out.",
-        "a watch or a renewal after a pause that is longer than a token's life",
+        "A reconnecting watch and a lease renewal keep using an expired token.",
+        "a watch or a renewal after a pause longer than the token's TTL",
         _b37,
         world="simulated",
     ),
     Mutation(
         "idle-token-never-expires",
         "etcd 6554",
-        "A token that nobody uses any more stays good.",
-        "a token that is used again after its time",
+        "An idle simple token never expires.",
+        "a token that is used again after its TTL",
         _b38,
         world="simulated",
     ),
     Mutation(
         "jwt-expiry-checked-once",
         "etcd 8287",
-        "A signed token has its time compared by who sees it first, and never again.",
-        "a signed token that a member has known for longer than its life",
+        "A member checks a JWT's expiry only the first time it sees the token.",
+        "a JWT that a member has cached for longer than its TTL",
         _b39,
         world="simulated",
     ),

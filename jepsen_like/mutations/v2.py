@@ -1,4 +1,4 @@
-"""Planted bugs of API 2: v2-refresh-keeps-deadline and v2-events-not-persisted of the bug zoo."""
+"""Planted bugs in the v2 API."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _take_rows = V2Store.take_rows
 
 
 def _follow_what_is_told(self: V2Expiry, events: Sequence[Event], old: bool) -> None:
-    """Renewed keys are counted under their new date, from their old beginning."""
+    """Record a refreshed key's new expiry time, but keep its old timer."""
     _follow(self, [event for event in events if not event.silent], old)
     for event in events:
         if event.silent and event.node.key in self._counted:
@@ -41,17 +41,17 @@ def _v2() -> AbstractContextManager[None]:
 MUTATIONS = (
     Mutation(
         "v2-refresh-keeps-deadline",
-        "vip-manager and its kind",
-        "Refreshing a key of API 2 writes a new date, and the leader goes on counting from the old one.",
-        "a key that is renewed before it ends",
+        "vip-manager and similar",
+        "Refreshing a v2 key stores the new expiry time, but the leader keeps the old timer.",
+        "a key that is refreshed before it expires",
         _v1,
         world="simulated",
     ),
     Mutation(
         "v2-events-not-persisted",
         "etcd 2.x, snapshots",
-        "The last events of API 2 are not on disk: a watch that goes on after a restart misses some.",
-        "a member that dies under writes, and a watch that goes on there",
+        "The v2 event history is not persisted, so a watch that resumes after a restart misses events.",
+        "a member that crashes during writes, and a watch that resumes on it",
         _v2,
         world="simulated",
     ),

@@ -19,7 +19,7 @@ from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_ASKED = "_progress_asked"  # an attribute of streams
+_ASKED = "_progress_asked"  # an attribute of the server's watch streams
 _REPLAYED = 20  # revisions
 _open = Watch._open
 
@@ -91,7 +91,7 @@ MUTATIONS = (
     Mutation(
         "watch-replays-after-snapshot",
         "etcd 15271",
-        "After its member was caught up by a snapshot a watch goes on from before what it was told.",
+        "After its member installs a snapshot, a watch repeats events that it has already delivered.",
         "a watch on a member that lags until it needs a snapshot",
         _b26,
         world="simulated",
@@ -99,8 +99,8 @@ MUTATIONS = (
     Mutation(
         "premature-progress",
         "etcd 15220",
-        "A request for progress is answered at once, whatever the stream's watches are still owed.",
-        "a watch of the past, and a request for progress before it has caught up",
+        "A progress request is answered immediately, even if the stream has undelivered events.",
+        "a watch from an old revision, and a progress request before it has caught up",
         _b27,
         world="simulated",
     ),
@@ -115,24 +115,24 @@ MUTATIONS = (
     Mutation(
         "compaction-drops-tombstone",
         "etcd 19179",
-        "A compaction drops a deletion that was made at the very revision it keeps.",
-        "a compaction at a deletion, and a watch from there",
+        "A compaction drops a deletion at the compaction revision itself.",
+        "a compaction at a deletion's revision, and a watch from that revision",
         _b28,
         world="simulated",
     ),
     Mutation(
         "slow-watch-drops-events",
         "etcd 17529, 18089",
-        "What does not fit into the queue of a slow watch is dropped.",
-        "several writes before the stream takes what it is sent",
+        "Events that do not fit in a slow watcher's queue are dropped.",
+        "several writes before the stream drains its queue",
         _b28_starved,
         world="simulated",
     ),
     Mutation(
         "watch-resumes-from-now",
         "Jepsen etcd 3.4.3",
-        "A watch that connects again asks from revision 0, which means from now.",
-        "a connection lost under writes",
+        "A reconnecting watch requests revision 0, which means from now, and skips events.",
+        "a connection lost during writes",
         _b34,
         world="simulated",
     ),

@@ -1,4 +1,6 @@
-"""Real processes under load while their cluster changes: grown, led by turns, replaced, caught up."""
+"""Scenarios with real processes under load: grow the cluster, transfer leadership, replace members, catch
+up.
+"""
 
 from .load import Load, Report
 from .processes import ClusterFailed, ProcessCluster

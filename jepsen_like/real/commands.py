@@ -1,4 +1,6 @@
-"""``tercet campaign real``: scenes with real processes, each checked and measured."""
+"""``tercet campaign real``: run scenarios on real processes, check their histories and report
+measurements.
+"""
 
 from __future__ import annotations
 
@@ -19,64 +21,66 @@ from .scenarios import catch_up, grow, move_leaders, replace
 
 __all__ = ["real", "told"]
 
-#: Scene -> what is done in it, and what its numbers say.
+#: For each scenario: its description, and templates for its measurements.
 SCENES: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = {
     "grow": (
-        "one member grows to {largest}, which shrink to three again",
-        ("{members:g} members are left in the end",),
+        "grow the cluster from 1 member to {largest}, then shrink it to 3",
+        ("{members:g} members remain",),
     ),
     "moves": (
-        "every second another of three members leads, for {seconds:g} s",
-        ("leadership moved {moves:g} times; the slowest move took {slowest_move_ms:.0f} ms",),
+        "transfer leadership among 3 members every second, for {seconds:g} s",
+        ("{moves:g} leadership transfers; the slowest took {slowest_move_ms:.0f} ms",),
     ),
     "replace": (
-        "a follower, then the leader, dies with its disk; a new member takes its place",
+        "kill and wipe a follower, then the leader, and replace each with a new member",
         (
-            "follower: writes stood still for {follower_unavailable_ms:.0f} ms, and its successor voted "
+            "follower: writes stalled for {follower_unavailable_ms:.0f} ms; the replacement was a voter "
             "after {follower_replaced_seconds:g} s",
-            "leader: writes stood still for {leader_unavailable_ms:.0f} ms, and its successor voted "
+            "leader: writes stalled for {leader_unavailable_ms:.0f} ms; the replacement was a voter "
             "after {leader_replaced_seconds:g} s",
         ),
     ),
     "catch-up": (
-        "a follower misses {megabytes} MB, and its connection is cut while it gets them as a snapshot",
+        "a follower misses {megabytes} MB, and its connection is cut during the snapshot transfer",
         (
-            "it had all of them after {caught_up_seconds:g} s",
-            "memory: the leader's grew by {leader_memory_grew_megabytes:g} MB meanwhile, the follower had "
-            "{follower_memory_peak_megabytes:g} MB at most",
+            "the follower caught up after {caught_up_seconds:g} s",
+            "memory: the leader grew by {leader_memory_grew_megabytes:g} MB; the follower peaked at "
+            "{follower_memory_peak_megabytes:g} MB",
         ),
     ),
 }
 _VERDICTS: Final = {
-    "valid": "right: no confirmed write was lost, and no client read anything that was not so",
-    "invalid": "WRONG: the answers contradict each other",
-    "unknown": "nobody can tell whether all answers were right",
+    "valid": "valid: the history is linearizable, and no acknowledged write was lost",
+    "invalid": "INVALID: the history is not linearizable",
+    "unknown": "unknown: the checker could not reach a verdict",
 }
 
 
-@click.command("real", short_help="Change a cluster of real processes under load.")
+@click.command("real", short_help="Reconfigure a cluster of real processes under load.")
 @click.argument("scenes", nargs=-1, type=click.Choice(list(SCENES)), metavar=f"[{'|'.join(SCENES)}]...")
 @click.option("--seconds", default=60.0, show_default=True, type=click.FloatRange(1),
-              help="How long moves lasts.")  # fmt: skip
+              help="Duration of the moves scenario.")  # fmt: skip
 @click.option("--megabytes", default=100, show_default=True, type=click.IntRange(1),
-              help="How much the follower of catch-up misses.")  # fmt: skip
+              help="Amount of data that the follower misses in catch-up.")  # fmt: skip
 @click.option("--largest", default=5, show_default=True, type=click.IntRange(2, 7),
-              help="How many members grow has at most.")  # fmt: skip
-@click.option("--etcdctl", default="etcdctl", show_default=True, help="The program that changes members.")
-@click.option("--json", "as_json", is_flag=True, help="One object a line.")
+              help="Maximum cluster size in grow.")  # fmt: skip
+@click.option(
+    "--etcdctl", default="etcdctl", show_default=True, help="The etcdctl binary for membership changes."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def real(
     scenes: tuple[str, ...], seconds: float, megabytes: int, largest: int, etcdctl: str, as_json: bool
 ) -> None:
-    """Change a cluster of real processes on this machine while clients write, and check every answer.
+    """Reconfigure a local cluster of real processes while clients write, and check the history.
 
     \b
-    grow      members are added one by one, then removed again
-    moves     another member leads every second
-    replace   a follower, then the leader, dies with its disk and is replaced
-    catch-up  a follower comes back late, and gets what it has missed as a snapshot
+    grow      add members one at a time, then remove them
+    moves     transfer leadership every second
+    replace   kill and wipe a follower, then the leader, and replace each
+    catch-up  restart a lagging follower, which catches up from a snapshot
 
-    Without a name all four, one after the other. Exit code 0: all answers were right; 1: some were not; 2:
-    something could not be done.
+    Without arguments, all four run in order. Exit code 0: all histories are valid; 1: a history is invalid;
+    2: a scenario could not be completed.
     """
     worst = 0
     for scene in scenes or SCENES:
@@ -107,12 +111,12 @@ async def _play(
 
 
 def told(report: Report) -> str:
-    """What happened, for somebody who has not read anything else."""
-    unanswered = f", {report.unknown_operations} of them never answered" if report.unknown_operations else ""
+    """Format a report for the terminal."""
+    unanswered = f", {report.unknown_operations} with an unknown outcome" if report.unknown_operations else ""
     lines = [
         _VERDICTS[report.verdict] + (f": {report.reason}" if report.reason else ""),
-        f"{report.operations} calls in {report.seconds:.0f} s{unanswered}",
-        f"the longest time in which no write was confirmed: {report.longest_unavailable_ms:.0f} ms",
+        f"{report.operations} operations in {report.seconds:.0f} s{unanswered}",
+        f"longest period without an acknowledged write: {report.longest_unavailable_ms:.0f} ms",
         *(line.format(**report.numbers) for line in SCENES[report.scene][1]),
     ]
     return "".join(f"  {line}\n" for line in lines)

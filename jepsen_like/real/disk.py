@@ -1,4 +1,4 @@
-"""What can be done from outside to the disk of a member: wipe it, fill it, damage the log."""
+"""Disk faults for a real member: wipe its data, limit its file size, or corrupt its WAL."""
 
 from __future__ import annotations
 
@@ -13,30 +13,29 @@ from .processes import ProcessCluster
 
 __all__ = ["DAMAGES", "ProcessDisk"]
 
-#: Kinds of ``sim.faults.catalog.KINDS`` that ``ProcessDisk.damage`` knows.
+#: The kinds in ``sim.faults.catalog.KINDS`` that ``ProcessDisk.damage`` supports.
 DAMAGES: Final = ("rot", "cut-tail")
 
 
 class ProcessDisk:
-    """The data directory of one member of a fleet."""
+    """The data directory of one member of a ``ProcessCluster``."""
 
     def __init__(self, fleet: ProcessCluster, name: str) -> None:
         self._fleet, self._name = fleet, name
         self._capacity: int | None = None
-        self.failed = False  # since the last start it may have stopped its member
+        self.failed = False  # a disk fault since the last start may have stopped the member
 
     def wipe(self) -> None:
-        """All is lost. The member must not run."""
+        """Delete all data. The member must be stopped."""
         self._fleet.wipe(self._name)
 
     def used(self) -> int:
-        """Capacities count from here."""
+        """Return 0: ``capacity`` is an absolute limit per file."""
         return 0
 
     @property
     def capacity(self) -> int | None:
-        """Beyond so many bytes nothing can be written into any file; None: no limit. The kernel says EFBIG
-        where a full disk would say ENOSPC."""
+        """The maximum size of any file in bytes; None: no limit. Writes fail with EFBIG instead of ENOSPC."""
         return self._capacity
 
     @capacity.setter
@@ -51,7 +50,9 @@ class ProcessDisk:
                 )
 
     def damage(self, kind: str, draw: random.Random) -> bool:
-        """Flip a bit of the log, or cut its tail off; False when there is no log. The member must not run."""
+        """Flip a bit in the WAL or truncate it. Return False if there is no WAL. The member must be
+        stopped.
+        """
         logs = sorted((self._fleet.folder / self._name).rglob("*.wal"))
         written = [(path, size) for path in logs if (size := _written(path)) > 1]
         if not written:
@@ -70,5 +71,5 @@ class ProcessDisk:
 
 
 def _written(path: Path) -> int:
-    """How long a file is without the zeros at its end, which were allocated ahead."""
+    """Return a file's length without its preallocated trailing zeros."""
     return len(path.read_bytes().rstrip(b"\0"))

@@ -1,7 +1,7 @@
-"""Campaigns on a cluster that somebody else runs: nothing is broken, and nothing is left behind.
+"""Campaigns against an existing cluster. They inject no faults and leave no keys behind.
 
-Clients reach each endpoint through a gRPC proxy of their own, which puts a prefix in front of every key that
-nobody else has. What others write meanwhile is none of the checkers' business but for its revisions.
+Clients reach each endpoint through a private gRPC proxy that adds a unique prefix to every key. Writes by
+other users of the cluster affect the checkers only by advancing the revision.
 """
 
 from __future__ import annotations
@@ -35,35 +35,37 @@ from .processes import require_whole_api
 
 __all__ = ["endpoints_named", "require_observable", "run_observing"]
 
-#: They compact nothing, and ask for nothing that a proxy does not pass on.
+#: Workloads that never compact and use only requests that the proxy forwards.
 _HARMLESS: Final = ("register", "txn", "append", "watch")
 _NAMED: Final = (*_HARMLESS, "kubernetes")
-_PAUSE_MS: Final = 200  # the longest of a client between two calls
+_PAUSE_MS: Final = 200  # maximum pause of a client between two operations
 _FINISH_SECONDS: Final = 30.0
-_COMPARISONS: Final = 5  # of hashes, before they count as different
+_COMPARISONS: Final = 5  # hash comparisons before a mismatch is reported
 _HASH: Final = "/etcdserverpb.Maintenance/HashKV"
 
 
 def endpoints_named(text: str) -> tuple[str, ...]:
-    """Endpoints as URLs, from a list with commas; etcd's words for them, without ``http://``, do, too."""
+    """Parse a comma-separated list of endpoints into URLs. The scheme defaults to ``http://``."""
     words = [word.strip() for word in text.split(",") if word.strip()]
     return tuple(word if "://" in word else f"http://{word}" for word in words)
 
 
 def require_observable(plan: Plan) -> None:
-    """``ValueError`` when a plan asks for what nobody may do to a cluster of others."""
+    """Raise ``ValueError`` if the plan is not safe to run against an existing cluster."""
     if plan.faults not in ("all", "none"):
-        raise ValueError(f"--faults {plan.faults}: a cluster that somebody else runs is only observed")
+        raise ValueError(f"--faults {plan.faults}: faults cannot be injected into an external cluster")
     if plan.against or plan.mutation:
-        raise ValueError("--endpoints goes with neither --against nor --mutation")
+        raise ValueError("--endpoints cannot be combined with --against or --mutation")
     if plan.features:
-        raise ValueError("--features: they may change what others have, so not with --endpoints")
+        raise ValueError("--features cannot be combined with --endpoints: they may modify other users' data")
     if plan.profile in PROFILES and plan.profile not in _NAMED:
-        raise ValueError(f"--workload {plan.profile}: with --endpoints need {', '.join(_NAMED)}, or a file")
+        raise ValueError(
+            f"--workload {plan.profile}: --endpoints supports only {', '.join(_NAMED)}, or a file"
+        )
 
 
 def run_observing(plans: Iterable[Plan], folder: Path) -> Generator[RunResult, None, None]:
-    """Carry out plans one after the other on ``plan.endpoints``; those that are not valid are kept."""
+    """Run the plans in order against ``plan.endpoints``, and save every run that is not valid."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "campaign.jsonl").open("wb") as lines:
         for plan in plans:
@@ -126,7 +128,7 @@ async def _observe(plan: Plan) -> tuple[RunResult, Record]:
 
 
 async def _remove(client: RpcClient, prefix: bytes) -> None:
-    """Delete all keys behind a prefix; one by one, as Kubernetes does, where that is the only way."""
+    """Delete all keys with ``prefix``; one at a time if the server supports only Kubernetes' API subset."""
     end = prefix_end(prefix)
     try:
         await client.delete(prefix, range_end=end)
@@ -137,7 +139,7 @@ async def _remove(client: RpcClient, prefix: bytes) -> None:
 
 
 async def _own_proxy(nursery: trio.Nursery, url: str, prefix: bytes) -> str:
-    """Where an endpoint can be reached with all keys behind a prefix."""
+    """Start a proxy for ``url`` that adds ``prefix`` to all keys, and return its URL."""
     front = MemberConfig(listen_client_urls=(f"http://{HOST}:0",))
     config = ProxyConfig(endpoints=(url,), namespace=prefix, front=front)
     world = real_world("proxy", write_log=lambda line: None)
@@ -146,7 +148,7 @@ async def _own_proxy(nursery: trio.Nursery, url: str, prefix: bytes) -> str:
 
 
 async def _differences(client: RpcClient, endpoints: tuple[str, ...]) -> list[str]:
-    """Whether members that have compacted equally far hold different keys at one revision."""
+    """Report members that have the same compaction revision but different hashes at one revision."""
     found: dict[str, tuple[int, int]] = {}
     for _ in range(_COMPARISONS):
         at = (await client.get(b"\0", limit=1)).header.revision
@@ -157,7 +159,7 @@ async def _differences(client: RpcClient, endpoints: tuple[str, ...]) -> list[st
                     asked = rpc.HashKVRequest(revision=at)
                     answer = await member.call(_HASH, asked, rpc.HashKVResponse.FromString)
                 except TercetError:
-                    continue  # it lags, or may not be asked
+                    continue  # the member lags, or permission is denied
                 found[url] = answer.compact_revision, answer.hash
         compacted = {revision for revision, _ in found.values()}
         if len(compacted) != 1 or len(set(found.values())) == 1:

@@ -1,8 +1,7 @@
-"""Members that are processes and whose disks are damaged: ``sim.faults.fault_atlas`` for them.
+"""The fault atlas (``sim.faults.fault_atlas``) for real processes with corrupted disks.
 
-What a damaged log makes of a program that we do not know nobody can say: it may refuse it, repair it by
-leaving entries out, or not notice. So it is started alone, where nobody hears it, to see that this ends
-nothing but itself; then another member takes its place in any case.
+An arbitrary server may reject a corrupt WAL, repair it by dropping entries, or not notice. The member is
+therefore started in isolation, so that it cannot affect the others, and is then always replaced.
 """
 
 from __future__ import annotations
@@ -23,20 +22,20 @@ _POLL_SECONDS: Final = 0.05
 
 
 class ProcessFaultAtlas(FaultAtlas):
-    """Takes members of one fleet in."""
+    """Tracks the members of one ``ProcessCluster`` whose disks may be corrupted."""
 
     def __init__(self, world: Processes, members: Members) -> None:
         super().__init__(cast(Any, world), cast(Any, members))
         self._world, self._members = world, members
 
     async def finds(self, name: str, kind: str) -> bool:
-        """Damage the disk of a member that was admitted, and start it for a while; True: it must go."""
+        """Corrupt an admitted member's disk and run it briefly. Return True if it must be replaced."""
         host = self._world.host(name)
         if not host.disk.damage(kind, stream(self._world.seed, "damage", name)):
             return False
         host.alone = True
         self._members.start_one(name)
-        host.disk.failed = True  # its end is no failure
+        host.disk.failed = True  # an exit is expected
         with trio.move_on_after(_LOOK_SECONDS):
             while self._world.running(name):  # noqa: ASYNC110 - a process has no event
                 await trio.sleep(_POLL_SECONDS)

@@ -1,7 +1,7 @@
-"""Flags that real members are started with, so that a run of seconds comes to code that is rare else.
+"""Randomized flags for real members, so that a short run reaches rarely used code paths.
 
-They are to processes what ``sim.faults.knobs`` is to simulated members: drawn small by the seed, written
-into the plan, given to every member. Which of them a program has, its ``--help`` says.
+They are the counterpart of ``sim.faults.knobs``: the seed picks small values, the plan records them, and
+every member receives them. A program's ``--help`` output determines which flags it supports.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tercet.sim.engine.seeds import stream
 __all__ = ["FLAGS", "SMALL", "draw_flags", "entries_kept", "flags_of_fields", "words_of"]
 
 _OLD: Final = "experimental-"
-#: Flag -> the values to draw from. Those that etcd renamed have a row for each name; no run has both.
+#: The candidate values of each flag. A flag that etcd renamed has a row for each name; a run uses only one.
 SMALL: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "snapshot-count": (50, 200, 1_000),
     "snapshot-catchup-entries": (5, 50, 500),
@@ -27,17 +27,17 @@ SMALL: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "experimental-compaction-batch-limit": (2, 20),
     "backend-batch-limit": (1, 20, 1_000),
 })  # fmt: skip
-#: In every run: clients that all log in at once would keep a busy machine at hashing passwords.
+#: Set in every run: otherwise concurrent logins would saturate a busy host with password hashing.
 _ALWAYS: Final[Mapping[str, int]] = MappingProxyType({"bcrypt-cost": 4})
-#: Every flag that a plan may name.
+#: Every flag that a plan may contain.
 FLAGS: Final = (*SMALL, *_ALWAYS)
-_SNAPSHOT_COUNT, _CATCHUP_ENTRIES = 100_000, 5_000  # as usual
-_SHARE: Final = 0.5  # so many of them are not as usual
+_SNAPSHOT_COUNT, _CATCHUP_ENTRIES = 100_000, 5_000  # etcd's defaults
+_SHARE: Final = 0.5  # the probability that a flag is randomized
 _HELP_SECONDS: Final = 30.0
 
 
 def draw_flags(seed: int, program: Sequence[str]) -> dict[str, int]:
-    """What is small in one run of a program; a function of the seed and of the flags that it has."""
+    """Return the flags for one run, determined by the seed and by the flags that ``program`` supports."""
     draw = stream(seed, "against/flags")
     known = _flags_of(tuple(program))
     drawn = {name: (draw.random() < _SHARE, draw.choice(values)) for name, values in SMALL.items()}
@@ -50,13 +50,13 @@ def draw_flags(seed: int, program: Sequence[str]) -> dict[str, int]:
 
 
 def entries_kept(flags: Mapping[str, int]) -> int:
-    """So many entries at least a leader has in its log: who lacks more may need a snapshot."""
+    """Return how many log entries a leader retains. A follower that lags further may need a snapshot."""
     catchup = [value for name, value in flags.items() if name.endswith("snapshot-catchup-entries")]
     return flags.get("snapshot-count", _SNAPSHOT_COUNT) + max(catchup, default=_CATCHUP_ENTRIES)
 
 
 def flags_of_fields(fields: Mapping[str, object], program: Sequence[str]) -> tuple[str, ...]:
-    """Fields of ``MemberConfig`` as flags, as far as a program has them; floats are seconds."""
+    """Convert ``MemberConfig`` fields to the flags that ``program`` supports. Floats are seconds."""
     known = _flags_of(tuple(program))
     found = []
     for field, value in fields.items():
@@ -69,13 +69,13 @@ def flags_of_fields(fields: Mapping[str, object], program: Sequence[str]) -> tup
 
 
 def words_of(flags: Mapping[str, int]) -> tuple[str, ...]:
-    """Flags as on a command line."""
+    """Format flags as command-line arguments."""
     return tuple(f"--{name}={value}" for name, value in flags.items())
 
 
 @cache
 def _flags_of(program: tuple[str, ...]) -> frozenset[str]:
-    """Empty when the program has no help, or does not end."""
+    """Return the flags listed by ``--help``; empty if the program fails to start or times out."""
     try:
         said = subprocess.run([*program, "--help"], capture_output=True, text=True, timeout=_HELP_SECONDS)
     except (OSError, subprocess.TimeoutExpired):

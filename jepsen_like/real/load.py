@@ -1,8 +1,8 @@
-"""Clients of real members whose every call is recorded, and what the record says afterwards.
+"""A recorded workload against real members, and its evaluation.
 
-They are the clients of the simulated campaigns, on real sockets. Two things are read off their history: that
-it is linearizable as etcd's revisions tell it (so no acknowledged write was lost), and the longest time in
-which no write was acknowledged to anybody.
+The clients are those of the simulated campaigns, on real sockets. Their history is checked for
+linearizability using etcd's revisions, which also detects lost writes. It also yields the longest period
+without an acknowledged write.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _CHECK_SECONDS = 120.0
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """What came of a scene; one line of ``--json``."""
+    """The result of a scenario; one line of ``--json``."""
 
     scene: str
     verdict: str
@@ -45,15 +45,15 @@ class Report(msgspec.Struct, kw_only=True):
     seconds: float
     operations: int
     unknown_operations: int
-    longest_unavailable_ms: float  # the longest time without an acknowledged write
-    latency_ms: dict[str, float] = {}  # of calls that were answered, by percentile
-    numbers: dict[str, float] = {}  # the scene's own
+    longest_unavailable_ms: float  # the longest period without an acknowledged write
+    latency_ms: dict[str, float] = {}  # of successful operations, by percentile
+    numbers: dict[str, float] = {}  # measurements specific to the scenario
 
 
 class RealSetting:
-    """What ``sim.run.ClientContext`` is to a simulated client; its time counts from ``began_ns``."""
+    """The counterpart of ``sim.run.ClientContext`` for real clients. Time is relative to ``began_ns``."""
 
-    patience = 5.0  # others may use the machine, too
+    patience = 5.0  # the host may be busy with other work
 
     def __init__(
         self,
@@ -70,15 +70,15 @@ class RealSetting:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The client URLs of all members now."""
+        """The current client URLs of all members."""
         return self._urls()
 
     def stands_still(self, number: int) -> bool:
-        """No client is ever paused here."""
+        """Return False: real clients are never paused."""
         return False
 
     def tries_again(self) -> bool:
-        """Whether the client repeats a call whose outcome is unknown: never here."""
+        """Return False: real clients never retry an operation with an unknown outcome."""
         return False
 
     def now(self) -> int:
@@ -97,7 +97,7 @@ class RealSetting:
 
 
 class Load:
-    """Some clients of a fleet; an asynchronous context manager within which they run."""
+    """An async context manager that runs workload clients against a ``ProcessCluster``."""
 
     def __init__(self, fleet: ProcessCluster, clients: int = 8) -> None:
         self._fleet = fleet
@@ -108,7 +108,7 @@ class Load:
         self._began_ns = 0
 
     async def put_bulk(self, client: RpcClient, process: int, key: str, data: bytes) -> None:
-        """Put something large that nobody reads; the record has the key alone."""
+        """Write a large value that is never read. The history records only its key."""
 
         async def action() -> Response:
             found = await client.put(key.encode(), data)
@@ -132,11 +132,11 @@ class Load:
         await self._manager.__aexit__(*exc)
 
     def unavailable_ms(self, since_ns: int) -> float:
-        """The longest time without an acknowledged write, between two since then."""
+        """Return the longest gap between two acknowledged writes after ``since_ns``."""
         return round(_longest_gap(self._workload.history(), since_ns) / 1e6, 1)
 
     def report(self, scene: str, numbers: dict[str, float] | None = None) -> Report:
-        """Check the history; to be called once the clients have ended."""
+        """Check the history and return the report. Call this after the clients have stopped."""
         seconds = time.monotonic() - self._started
         history = self._workload.history()
         limits = Limits(seconds=_CHECK_SECONDS, clock=time.process_time)
@@ -163,7 +163,7 @@ def _latencies(history: History) -> dict[str, float]:
 
 
 def _longest_gap(history: History, since: int) -> int:
-    """The longest time between two acknowledgements of writes, in ns, from a moment on."""
+    """Return the longest gap in ns between two write acknowledgments after ``since``."""
     ends = sorted(
         one.returned for one in history.operations
         if one.outcome == "ok" and one.f in _WRITES and one.returned is not None and one.returned > since

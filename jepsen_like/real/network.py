@@ -1,8 +1,8 @@
-"""The network between real members, and between clients and members: a relay before each of their ports.
+"""Network fault injection for real processes, through a TCP relay in front of each member's ports.
 
-What faults set is that of the simulated network (``sim.world.link.Link``): a link for each direction between
-two hosts. Here a cut holds, as TCP does that sends again and again, and a lost piece is a late one. Clients
-are one host, ``CLIENTS``. The first piece of a member's connection says who dials.
+Faults act on the same ``sim.world.link.Link`` objects as in the simulator, one for each direction between two
+hosts. As with TCP retransmission, a partition holds data back and loss appears as delay. All clients count as
+one host, ``CLIENTS``. The first chunk of a peer connection identifies its sender.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from .tcp_relay import Relay, RelayConnection
 __all__ = ["CLIENTS", "Machine", "ProxyNetwork", "Time"]
 
 CLIENTS: Final = "clients"
-_POLL_SECONDS: Final = 0.01  # of what waits at a cut
-#: How etcd's members say where they are, over HTTP.
+_POLL_SECONDS: Final = 0.01  # polling interval while a link is partitioned
+#: How etcd's HTTP peer protocol marks a snapshot and identifies the sender.
 _ETCD_SNAPSHOT: Final = b"POST /raft/snapshot "
 _ETCD_SENDER: Final = re.compile(rb"\r\nX-PeerURLs: *([^\r,]+)", re.IGNORECASE)
 
 
 class Time:
-    """Real time since ``begin``, as links know it from a simulated engine. ``seed``: of what they draw."""
+    """Real time since ``begin``, with the engine interface that links use. ``seed`` seeds the links."""
 
     def __init__(self, seed: int = 0) -> None:
         self.seed = seed
@@ -38,18 +38,18 @@ class Time:
         self.begin()
 
     def begin(self) -> int:
-        """Now is 0; the system's monotonic ns at that moment."""
+        """Reset the clock to 0, and return the system's monotonic time in ns."""
         self._began = time.monotonic_ns()
         return self._began
 
     @property
     def now(self) -> int:
-        """In ns."""
+        """The time since ``begin`` in ns."""
         return time.monotonic_ns() - self._began
 
 
 class Machine:
-    """A host, as the breakers know it."""
+    """A host, with the interface that the fault injectors use."""
 
     stalled_until = 0  # for ``Link``
 
@@ -59,20 +59,19 @@ class Machine:
         self.up = True
         self.paused = False
         self.refuses = False
-        self.in_service = True  # False: only who repairs it starts its member
-        self.alone = False  # no piece goes to it or comes from it
+        self.in_service = True  # False: only the operator may start its member
+        self.alone = False  # all traffic to and from the host is blocked
         self.disk: Any = None  # a ``ProcessDisk``; clients have none
 
     def disarm(self, operation: str | None = None) -> None:
-        """No crash waits for its moment here."""
+        """Do nothing: real hosts have no armed crash points."""
 
 
 class ProxyNetwork:
-    """All links, and the relays that obey them.
+    """All links between hosts, and the relays that apply their faults.
 
     Args:
-        clock: of the run.
-        hosts: are added to by ``peers``.
+        clock: The run's clock.
     """
 
     def __init__(self, clock: Time) -> None:
@@ -80,14 +79,14 @@ class ProxyNetwork:
         self.hosts: dict[str, Machine] = {CLIENTS: Machine(CLIENTS, clock)}
         self._links: dict[tuple[str, str], Link] = {}
         self._relays: list[Relay] = []
-        self._names: dict[int, str] = {}  # members by the ports that others dial
+        self._names: dict[int, str] = {}  # member names by advertised peer port
 
     def host(self, name: str) -> Machine:
-        """The host of that name; made when it is new."""
+        """Return the host called ``name``, creating it if necessary."""
         return self.hosts.setdefault(name, Machine(name, self.clock))
 
     def links(self, sources: Iterable[str], targets: Iterable[str]) -> list[Link]:
-        """Every link from one of ``sources`` to another one of ``targets``, in that order."""
+        """Return every link from a host in ``sources`` to a different host in ``targets``."""
         far = list(targets)
         return [self._link(one, other) for one in sources for other in far if one != other]
 
@@ -96,19 +95,19 @@ class ProxyNetwork:
         if found is None:
             ends = self.host(source), self.host(target)
             found = self._links[source, target] = Link(cast(Any, self.clock), *cast(Any, ends))
-            found.latency = found.jitter = 0  # loopback has its own
+            found.latency = found.jitter = 0  # loopback already has real latency
         return found
 
-    # -- relays -----------------------------------------------------------------------------------
+    # Relays.
 
     def before_peers(self, name: str, port: int) -> Relay:
-        """What other members must dial instead of a member's own port."""
+        """Create the relay that peers must dial instead of the member's peer port."""
         relay = self._relay(name, port, self._sender)
         self._names[relay.port] = name
         return relay
 
     def before_clients(self, name: str, port: int) -> Relay:
-        """What clients must dial."""
+        """Create the relay that clients must dial instead of the member's client port."""
         return self._relay(name, port, lambda data: CLIENTS)
 
     def _relay(self, target: str, port: int, sender: Callable[[bytes], str]) -> Relay:
@@ -120,17 +119,19 @@ class ProxyNetwork:
     def _sender(self, data: bytes) -> str:
         return self._names.get(_port_of_sender(data), "")
 
-    # -- connections ------------------------------------------------------------------------------
+    # Connections.
 
     def reset_between(self, one: Machine, other: Machine) -> int:
-        """Reset every connection between two hosts, at both ends; the number of connections."""
+        """Reset every connection between two hosts at both ends, and return their number."""
         found = self._between(one, other)
         for _, line in found:
             line.reset()
         return len(found)
 
     def halve_between(self, one: Machine, other: Machine) -> int:
-        """Make ``one`` forget its connections with ``other`` (half-open); the number of connections."""
+        """Make the connections between two hosts half-open by resetting ``one``'s end; return their
+        number.
+        """
         found = self._between(one, other)
         for judge, line in found:
             line.halve(client=judge.source == one.name)
@@ -145,14 +146,14 @@ class ProxyNetwork:
 
 
 class _Judge:
-    """Lets the pieces of one connection pass when its links do; a ``Passage``."""
+    """A ``Passage`` that applies the state of the links to the chunks of one connection."""
 
     def __init__(self, wires: ProxyNetwork, target: Machine, sender: Callable[[bytes], str]) -> None:
-        self.source = ""  # not known before it has said so
+        self.source = ""  # unknown until the first chunk identifies it
         self.target = target
         self._wires, self._sender = wires, sender
-        self._links: tuple[Link, ...] = ()  # back, forth
-        self._snapshot = 0  # pieces of one that it has carried; 0: it carries none
+        self._links: tuple[Link, ...] = ()  # backward, forward
+        self._snapshot = 0  # snapshot chunks forwarded; 0: not a snapshot connection
 
     async def __call__(self, data: bytes, forth: bool) -> bool:
         if not self._links:
@@ -161,7 +162,7 @@ class _Judge:
             if not forth or not self._learn(data):
                 return True
         link, ends = self._links[forth], (self._wires.host(self.source), self.target)
-        while link.cut or link.clogged or ends[0].alone or ends[1].alone:  # noqa: ASYNC110 - plain numbers
+        while link.cut or link.clogged or ends[0].alone or ends[1].alone:  # noqa: ASYNC110 - no event
             await trio.sleep(_POLL_SECONDS)
         late = link.arrival(len(data)) - self._wires.clock.now
         if late > 0:
@@ -172,7 +173,7 @@ class _Judge:
         return True
 
     def _learn(self, data: bytes) -> bool:
-        """Whether the first piece says who dials, and that is another host."""
+        """Identify the sender from the first chunk. Return whether it is another known host."""
         self.source = self._sender(data)
         if self.source == self.target.name:
             self.source = ""
@@ -184,13 +185,13 @@ class _Judge:
 
 
 def _hello(data: bytes) -> Hello | None:
-    """How a member of ours greets another."""
+    """Parse the handshake of Tercet's peer protocol."""
     frames = FrameDecoder().feed(data.removeprefix(MAGIC)) if data.startswith(MAGIC) else []
     return frames[0] if frames and isinstance(frames[0], Hello) else None
 
 
 def _port_of_sender(data: bytes) -> int:
-    """Where the member can be dialled that a connection's first piece is from; 0: it does not say."""
+    """Return the peer port that the sender advertises in a connection's first chunk, or 0."""
     hello, said = _hello(data), _ETCD_SENDER.search(data)
     if hello is not None:
         return _port(hello.peer_urls[0]) if hello.peer_urls else 0

@@ -1,7 +1,7 @@
-"""Ports of loopback that are kept from others until the members that shall listen there have ended.
+"""Reserve loopback ports for as long as the members that will listen on them exist.
 
-A socket that is bound and does not listen keeps a port from everybody who asks the system for any. A server
-that sets SO_REUSEADDR, as ours and etcd do, may listen there nevertheless; who dials before is refused.
+The kernel does not assign a port to another socket while one is bound to it, even without listening. A server
+that sets SO_REUSEADDR, as Tercet and etcd do, can still listen there. Until it does, connections are refused.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ HOST = "127.0.0.1"
 
 
 def hold_port(port: int = 0) -> socket.socket:
-    """Keep a port, 0 for any free one, from others until the socket is closed.
+    """Reserve ``port`` (0: any free port) until the returned socket is closed.
 
     Raises:
-        OSError: somebody has it.
+        OSError: The port is in use.
     """
     held = socket.socket()
     try:
@@ -32,5 +32,5 @@ def hold_port(port: int = 0) -> socket.socket:
 
 
 def held_ports(count: int, held: ExitStack) -> list[int]:
-    """So many free ports, nobody else's until ``held`` ends."""
+    """Reserve ``count`` free ports until ``held`` is closed."""
     return [held.enter_context(hold_port()).getsockname()[1] for _ in range(count)]

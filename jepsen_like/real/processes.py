@@ -1,4 +1,4 @@
-"""Members as real processes on loopback, which join, leave and die while a program watches."""
+"""Start, stop and inspect cluster members that run as real processes on loopback."""
 
 from __future__ import annotations
 
@@ -27,27 +27,27 @@ from .port_reservation import HOST, held_ports
 
 __all__ = ["TOKEN", "ClusterFailed", "NeverStarted", "ProcessCluster", "require_whole_api"]
 
-#: Names the cluster; the ids of its members depend on it.
+#: The initial cluster token, from which member IDs are derived.
 TOKEN = "real"
 _POLL_SECONDS = 0.05
 _LOG_BYTES = 1 << 20
-_DIFFER_SECONDS = 5.0  # members that stand still so long at one revision will not come to agree
-#: How long a member may take to start, to end, to lead. How quick the machine is decides nothing.
+_DIFFER_SECONDS = 5.0  # hashes that differ this long at one revision will not converge
+#: Timeout for a member to start, exit or become leader. It is generous so that a slow host fails no run.
 _PATIENCE = 90.0
 
 
 class ClusterFailed(RuntimeError):
-    """A member did not do what was expected in time."""
+    """A member did not reach the expected state in time."""
 
 
 class NeverStarted(ClusterFailed):
-    """Members did not serve even before anything was done to them: the program, or its flags, are wrong."""
+    """The members did not start serving before any fault was injected: the program or its flags are wrong."""
 
 
 async def require_whole_api(client: RpcClient, profile: str, prefix: bytes = b"") -> None:
-    """``NeverStarted`` when a server lacks what the workload needs; a file of your own must know itself.
+    """Raise ``NeverStarted`` if the server lacks an RPC that a built-in workload needs.
 
-    ``prefix``: of keys that nobody else has.
+    ``prefix`` must be a key prefix that no other client uses.
     """
     if profile not in PROFILES or is_limited(profile):
         return
@@ -56,8 +56,8 @@ async def require_whole_api(client: RpcClient, profile: str, prefix: bytes = b""
     except RpcRejected as error:
         if error.code == Status.UNIMPLEMENTED:
             raise NeverStarted(
-                f"the server has only a part of etcd's API ({error}): --workload kubernetes asks for no more "
-                "than Kubernetes does"
+                f"the server implements only part of etcd's API ({error}); use --workload kubernetes, "
+                "which needs only the subset that Kubernetes uses"
             ) from error
 
 
@@ -66,13 +66,14 @@ class _Line(msgspec.Struct):
 
 
 class ProcessCluster:
-    """Up to ``size`` members, n1, n2, ...; ports are chosen at once, processes start when they are wanted.
+    """Up to ``size`` members named n1, n2, and so on. Ports are reserved immediately; processes start on
+    demand.
 
-    A context manager: nothing is left running.
+    It is a context manager that kills all processes at exit.
 
     Args:
-        flags: for every member.
-        program: the command that they are added to; it takes etcd's. Empty: Tercet's own.
+        flags: Arguments for every member.
+        program: The command to run, which must accept etcd's flags. Empty: Tercet.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class ProcessCluster:
         self.names: tuple[str, ...] = ()
         self._held = ExitStack()
         self.client_ports: dict[str, int] = {}
-        #: Where a member listens for others; ``advertised`` is what the others are told.
+        #: The port on which each member listens for peers; ``advertised`` has the port that peers dial.
         self.peer_ports: dict[str, int] = {}
         self.advertised: dict[str, int] = {}
         for number in range(size):
@@ -91,7 +92,7 @@ class ProcessCluster:
         self._flags = tuple(flags)
         self.program = tuple(program) or (sys.executable, "-m", "tercet")
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._rosters: dict[str, tuple[Sequence[str], bool]] = {}  # as members were started first
+        self._rosters: dict[str, tuple[Sequence[str], bool]] = {}  # initial cluster and its state
 
     def __enter__(self) -> ProcessCluster:
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -105,17 +106,17 @@ class ProcessCluster:
         self._held.close()
 
     def add(self, name: str) -> None:
-        """Choose the ports of one more member; it does not run yet."""
+        """Reserve the ports for another member without starting it."""
         self.client_ports[name], self.peer_ports[name] = held_ports(2, self._held)
         self.advertised[name] = self.peer_ports[name]
         self.names = (*self.names, name)
 
     def url(self, name: str) -> str:
-        """Where clients reach a member."""
+        """Return a member's client URL."""
         return f"http://{HOST}:{self.client_ports[name]}"
 
     def peer_url(self, name: str) -> str:
-        """Where the others are told to reach a member."""
+        """Return a member's advertised peer URL."""
         return f"http://{HOST}:{self.advertised[name]}"
 
     @property
@@ -126,8 +127,10 @@ class ProcessCluster:
     def start(
         self, name: str, cluster: Sequence[str], *, existing: bool = False, flags: Sequence[str] = ()
     ) -> None:
-        """Start a member that knows of ``cluster``, itself included; flags of the beginning do not matter
-        to one that has data. ``flags``: for this one, after those of all."""
+        """Start a member whose initial cluster is ``cluster``, which includes the member itself.
+
+        A member that already has data ignores the initial cluster. ``flags`` follow the common flags.
+        """
         self._rosters[name] = cluster, existing
         listen = f"http://{HOST}:{self.peer_ports[name]}"
         roster = ",".join(f"{other}={self.peer_url(other)}" for other in cluster)
@@ -145,35 +148,35 @@ class ProcessCluster:
             )
 
     def restart(self, name: str, flags: Sequence[str] = ()) -> None:
-        """Start a member that has ended as it was started before, but for ``flags``."""
+        """Restart a stopped member with its previous initial cluster and with ``flags``."""
         cluster, existing = self._rosters[name]
         self.start(name, cluster, existing=existing, flags=flags)
 
     def pid(self, name: str) -> int:
-        """The process id of a member that was started."""
+        """Return the process ID of a started member."""
         return self._processes[name].pid
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
-        """Send a signal."""
+        """Send a signal to a member."""
         self._processes[name].send_signal(number)
 
     def reap(self, name: str) -> None:
-        """Wait for the end of a process that was killed: milliseconds, in which nothing else is done."""
+        """Block until a killed process has exited, which takes milliseconds."""
         self._processes[name].wait()
 
     def wipe(self, name: str) -> None:
-        """The disk of a member that has ended is lost."""
+        """Delete the data directory of a stopped member."""
         shutil.rmtree(self.folder / name, ignore_errors=True)
 
     async def ended(self, name: str, seconds: float = _PATIENCE) -> int:
-        """Wait for the end of a process; its exit status."""
+        """Wait for a process to exit, and return its exit status."""
         process = self._processes[name]
         with trio.move_on_after(seconds):
             while process.poll() is None:  # noqa: ASYNC110 - a process has no event
                 await trio.sleep(_POLL_SECONDS)
         status = process.poll()
         if status is None:
-            raise ClusterFailed(f"{name} has not ended within {seconds} s")
+            raise ClusterFailed(f"{name} did not exit within {seconds} s")
         return status
 
     async def healthy(self, name: str, seconds: float = _PATIENCE) -> None:
@@ -190,15 +193,15 @@ class ProcessCluster:
                 if self._processes[name].poll() is not None:
                     break
                 await trio.sleep(_POLL_SECONDS)
-        raise ClusterFailed(f"{name} does not serve: {reason}\n{self.tail(name)}")
+        raise ClusterFailed(f"{name} is not serving: {reason}\n{self.tail(name)}")
 
     def client(self, name: str = "", request_timeout: float = 5.0) -> RpcClient:
-        """A client of one member, or of all, for ``async with``."""
+        """Return a client for one member, or for all members, to be used in ``async with``."""
         urls = (self.url(name),) if name else self.urls
         return open_client(self.world, urls, request_timeout=request_timeout, login=LOGIN)
 
     async def leader(self) -> str:
-        """The member that leads, as they themselves say."""
+        """Return the name of a member that reports itself as the leader."""
         with trio.move_on_after(_PATIENCE):
             while True:
                 for name in self.running():
@@ -213,19 +216,19 @@ class ProcessCluster:
         raise ClusterFailed(f"no leader within {_PATIENCE:.0f} s")
 
     def running(self) -> list[str]:
-        """Who runs, in the order of the names."""
+        """Return the names of the running members, in order."""
         found = self._processes
         return [name for name in self.names if name in found and found[name].poll() is None]
 
     async def agree(self, names: Sequence[str] = (), seconds: float = 60.0) -> None:
-        """Wait until members, none named: all that run, hold the same history of keys.
+        """Wait until the members ``names`` (default: all running members) have the same revision and hash.
 
         Raises:
-            FleetFailed: they do not in time; or they have stood at the same revision for some time and their
-                hashes (HashKV) differ.
+            ClusterFailed: They did not converge in time, or their hashes (HashKV) differed for some time at
+                the same revision.
         """
         if len(names or self.running()) == 1:
-            return  # with itself
+            return  # nothing to compare
         answers: dict[str, tuple[int, int]] = {}
         same, since = answers, trio.current_time()
         with trio.move_on_after(seconds):
@@ -244,7 +247,7 @@ class ProcessCluster:
                         break
                 await trio.sleep(0.1)
         found = ", ".join(f"{name} revision {at} hash {value:08x}" for name, (at, value) in answers.items())
-        raise ClusterFailed(f"data differ: {found or 'no member answers'}")
+        raise ClusterFailed(f"data differ: {found or 'no member responded'}")
 
     async def _hash(self, name: str) -> tuple[int, int]:
         async with self.client(name) as client:
@@ -254,22 +257,22 @@ class ProcessCluster:
         return found.header.revision, found.hash
 
     def memory_bytes(self, name: str) -> int:
-        """Memory of a member's own, now: not counted are pages of its files, which the kernel may drop."""
+        """Return a member's anonymous resident memory, which excludes file pages that the kernel may drop."""
         status = Path(f"/proc/{self._processes[name].pid}/status").read_text()
         return next(int(line.split()[1]) * 1024 for line in status.splitlines() if line.startswith("RssAnon"))
 
     def said(self, name: str, message: str) -> int:
-        """How often a member has logged a message."""
+        """Return how many times a member has logged ``message``."""
         lines = (self.folder / f"{name}.log").read_bytes().splitlines()
         return sum(_message(line) == message for line in lines)
 
     def log(self, name: str) -> bytes:
-        """What a member has logged: the last megabyte; nothing of one that never started."""
+        """Return the last megabyte of a member's log; empty if the member never started."""
         path = self.folder / f"{name}.log"
         return path.read_bytes()[-_LOG_BYTES:] if path.exists() else b""
 
     def tail(self, name: str) -> str:
-        """The last lines of a member's log."""
+        """Return the last lines of a member's log."""
         lines = self.log(name).decode(errors="replace").splitlines()
         return "\n".join(lines[-8:])
 

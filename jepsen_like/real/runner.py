@@ -1,7 +1,8 @@
-"""The workloads and judges of campaigns on real processes: etcd's, or any that take etcd's flags.
+"""Run campaign workloads and checkers against real processes: etcd, or any server with etcd's flags.
 
-The schedule is that of a simulated run, carried out by ``sim.faults.nemesis`` on links and lives that are
-real (``world.py``). Real time is not idempotent: the same seed gives the same faults, not the same run.
+``sim.faults.nemesis`` plays the same schedule as in a simulated run, on real connections and processes
+(``world.py``). Real runs are not deterministic: the same seed gives the same faults, but not the same
+history.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ from .world import Members, Processes
 
 __all__ = ["POSSIBLE", "RealRun", "carry_out_for_real", "program_named", "require_possible", "run_against"]
 
-#: Kinds of ``sim.faults.catalog.KINDS`` that one machine can do to processes; docs/faults.md says why not
-#: the others.
+#: The kinds in ``sim.faults.catalog.KINDS`` that can be injected into processes on one host. docs/faults.md
+#: explains why the others cannot.
 POSSIBLE: Final = (
     "partition", "isolate", "isolate-leader", "one-way", "deaf", "mute", "bridge", "ring",
     "latency", "wan-latency", "loss", "bandwidth", "clog", "reset", "half-open", "refuse",
@@ -48,19 +49,19 @@ POSSIBLE: Final = (
     "compact", "defragment", "move-leader", "grow", "replace", "rolling-restart", "auth",
     "black-hole", "cut-snapshot", "wipe", *DAMAGES, "disk-full",
 )  # fmt: skip
-_ALWAYS: Final = "heavy-writes"  # the feature that keeps members busy while they are killed
-#: Fields of ``MemberConfig`` that every etcd has a flag for: who asks for no others can be a feature.
+_ALWAYS: Final = "heavy-writes"  # keeps members busy while they are killed
+#: ``MemberConfig`` fields for which every etcd has a flag. Feature workloads may need only these.
 _FLAGS: Final = frozenset({"auto_compaction_retention", "auth_token_ttl"})
-_KILLS: Final = (1, 4)  # in a run in which anything may happen, beside those that are drawn with the rest
+_KILLS: Final = (1, 4)  # extra kills in a run with all faults enabled
 _DOWN_MS: Final = (100, 1000)
-_PAUSE_MS: Final = 200  # the longest of a client between two calls: real time is dear
-_FINISH_SECONDS: Final = 30.0  # for clients to end their last operations
-_SETTLE_SECONDS: Final = 90.0  # for the operator to put right what it has changed: members are seldom let in
+_PAUSE_MS: Final = 200  # maximum pause of a client between operations; real time is costly
+_FINISH_SECONDS: Final = 30.0  # for clients to finish their last operations
+_SETTLE_SECONDS: Final = 90.0  # for the operator to undo its changes; adding a member can be slow
 _POLL_SECONDS: Final = 0.1
 
 
 class RealRun(NamedTuple):
-    """One run; ``logs``: what each member has written."""
+    """The result of one run. ``logs`` has each member's log."""
 
     outcome: RunResult
     record: Record
@@ -68,27 +69,29 @@ class RealRun(NamedTuple):
 
 
 def _silent(doing: str) -> None:
-    """Nobody wants to know."""
+    """Discard a progress message."""
 
 
 def program_named(text: str) -> list[str]:
-    """A command line as words; ``ValueError`` when there is no such program."""
+    """Split a command line into arguments. Raise ``ValueError`` if the program does not exist."""
     words = shlex.split(text)
     if not words or shutil.which(words[0]) is None:
-        raise ValueError(f"there is no program {text!r}: need a command that takes etcd's flags")
+        raise ValueError(f"program {text!r} not found; expected a command that accepts etcd's flags")
     return words
 
 
 def require_possible(plan: Plan) -> None:
-    """``ValueError`` when a plan asks for something that real processes of ``plan.against`` cannot do."""
+    """Raise ``ValueError`` if the plan cannot run on real processes of ``plan.against``."""
     program_named(plan.against)
     if plan.faults != "none" and not _kinds(plan):
-        raise ValueError(f"--faults {plan.faults}: real processes know {', '.join(POSSIBLE)}, all and none")
+        raise ValueError(
+            f"--faults {plan.faults}: real processes support {', '.join(POSSIBLE)}, all and none"
+        )
     if plan.mutation:
-        raise ValueError("--mutation: bugs are planted in the simulated world only")
+        raise ValueError("--mutation: bugs can be planted only in the simulator")
     options = workload_for(_possible(plan)).options
     if not options.keys() <= _FLAGS:
-        raise ValueError(f"--workload {plan.profile} needs members with options: not with --against")
+        raise ValueError(f"--workload {plan.profile} needs member options that --against does not support")
     if not _knows(program_named(plan.against), options):
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
         raise ValueError(f"--features {','.join(plan.features or ())} need members with {flags}")
@@ -97,12 +100,12 @@ def require_possible(plan: Plan) -> None:
 def run_against(
     plans: Iterable[Plan], folder: Path, tell: Callable[[str], None] = _silent
 ) -> Generator[RunResult, None, None]:
-    """Carry out plans one after the other; all that are not valid are kept in ``folder``.
+    """Run the plans in order, and save every run that is not valid in ``folder``.
 
-    ``tell`` hears what is done at the moment, in a few words.
+    ``tell`` receives short progress messages.
 
     Raises:
-        NeverStarted: the program does not serve even before there are faults.
+        NeverStarted: The program did not start serving before any fault was injected.
     """
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "campaign.jsonl").open("wb") as lines:
@@ -120,7 +123,7 @@ def _kinds(plan: Plan) -> tuple[str, ...]:
 
 
 def _possible(plan: Plan) -> Plan:
-    """The plan written out, with faults that can be done to processes."""
+    """Return the fully specified plan, restricted to faults that real processes support."""
     schedule = _draw_schedule(plan) if plan.schedule is None else plan.schedule
     features = plan.features
     if features is None:
@@ -140,7 +143,7 @@ def _possible(plan: Plan) -> Plan:
 
 
 def _draw_schedule(plan: Plan) -> Schedule:
-    """As for simulated members; where anything may happen some are killed, too: no fault is as real."""
+    """Generate a schedule as for the simulator. With all faults, add kills, the most realistic fault here."""
     kinds, nodes = _kinds(plan), member_names(plan.nodes)
     drawn = draw_schedule(plan.seed, nodes, plan.seconds, kinds) if kinds else ()
     if plan.faults != "all":
@@ -154,7 +157,7 @@ def _draw_schedule(plan: Plan) -> Schedule:
 
 
 def _draw_feature(seed: int, program: Sequence[str]) -> str:
-    """One that needs nothing of members but what every etcd has, and this program, too."""
+    """Pick a feature workload that needs only flags that both etcd and this program have."""
     undemanding = [
         name
         for name, one in FEATURES.items()
@@ -164,17 +167,17 @@ def _draw_feature(seed: int, program: Sequence[str]) -> str:
 
 
 def _knows(program: Sequence[str], options: Mapping[str, object]) -> bool:
-    """Whether a program has a flag for each of these fields."""
+    """Return whether the program has a flag for each of these fields."""
     return len(flags_of_fields(options, program)) == len(options)
 
 
 def _flags(plan: Plan, workload: Workload | UserWorkload) -> tuple[str, ...]:
-    """What is small, and what those who are there need."""
+    """Return the plan's randomized flags and the flags that its workloads need."""
     return (*words_of(plan.sizes or {}), *flags_of_fields(workload.options, program_named(plan.against)))
 
 
 def carry_out_for_real(plan: Plan, tell: Callable[[str], None] = _silent) -> RealRun:
-    """Run and judge a plan that is written out; ``NeverStarted`` when there is nothing to judge."""
+    """Run and check a fully specified plan. Raise ``NeverStarted`` if the members do not start."""
     workload = workload_for(plan)
     started, used = time.monotonic(), time.process_time()
     run = _Run(plan, workload, tell)
@@ -205,13 +208,13 @@ def carry_out_for_real(plan: Plan, tell: Callable[[str], None] = _silent) -> Rea
         offices=[],
         logs={name: lines_of(text, run.began) for name, text in logs.items()},
     )
-    tell("the answers are checked")
+    tell("checking the history")
     outcome, record = conclude(plan, workload, result)
     return RealRun(msgspec.structs.replace(outcome, version=run.members.version), record, logs)
 
 
 class _Run:
-    """One run: the phases of ``sim.run``, in real time."""
+    """One run, with the phases of ``sim.run`` in real time."""
 
     chaos: Nemesis
     operator: Operator
@@ -222,21 +225,21 @@ class _Run:
         self.plan, self.workload, self.tell = plan, workload, tell
         self.problems: list[str] = []
         self.never_started: NeverStarted | None = None
-        self.began = 0  # ns since 1970: the run's zero
+        self.began = 0  # the start of the run, in ns since 1970
 
     async def main(self, fleet: ProcessCluster) -> None:
-        """Let clients work while faults happen, then mend everything, and judge what is left."""
+        """Run the clients under faults, heal all faults, and check the final state."""
         async with trio.open_nursery() as nursery:
             self.world = world = Processes(fleet, nursery, self.plan.seed)
             self.members = members = Members(world, nursery, entries_kept(self.plan.sizes or {}))
-            # Both use of their worlds what processes have, too, for the kinds in POSSIBLE.
+            # For the kinds in POSSIBLE, the operator and the nemesis use only what these classes provide.
             self.operator = Operator(cast(Any, world), cast(Any, members))
             self.operator.ward = ProcessFaultAtlas(world, members)
             self.chaos = Nemesis(
                 cast(Any, world), members.names, members.leader, self.operator, members.left_behind
             )
             try:
-                self.tell(f"{self.plan.nodes} members start")
+                self.tell(f"starting {self.plan.nodes} members")
                 await members.start()
                 await self._get_acquainted(fleet)
                 await self._live()
@@ -249,7 +252,7 @@ class _Run:
             nursery.cancel_scope.cancel()
 
     async def _get_acquainted(self, fleet: ProcessCluster) -> None:
-        """See what the server can do; one that has only a part of the API may also write keys of its own."""
+        """Probe the server's API. A server with only a subset of it may also write its own keys."""
         async with fleet.client() as client:
             await require_whole_api(client, self.plan.profile)
             if is_limited(self.plan.profile):
@@ -258,7 +261,7 @@ class _Run:
                 recorder.header = msgspec.structs.replace(recorder.header, closed=False, start_revision=start)
 
     async def _live(self) -> None:
-        """Clients work while faults happen, and until all are mended."""
+        """Run the clients during the faults and until all faults are healed."""
         stop, began = trio.Event(), self.world.engine.begin()
         self.began = time.time_ns()
         async with trio.open_nursery() as clients:
@@ -268,24 +271,24 @@ class _Run:
             self.chaos.play(self.plan.schedule or ())
             await trio.sleep(self.plan.seconds)
             self._judge_ends()
-            self.tell("all is mended")
+            self.tell("healing all faults")
             self.chaos.heal()
             await self._settle()
             stop.set()
             clients.cancel_scope.deadline = trio.current_time() + _FINISH_SECONDS
 
     async def _judge(self, fleet: ProcessCluster) -> None:
-        """All members serve, hold the same, and have what was acknowledged."""
-        self.tell("members must agree")
+        """Check that all members have the same data and serve requests."""
+        self.tell("waiting for members to converge")
         try:
             await fleet.agree(self.members.names)
         except ClusterFailed as error:
-            self._note(error, first=True)  # it may be why others found something, too
+            self._note(error, first=True)  # it may be the cause of the other problems
         for name in self.members.names:
             await fleet.healthy(name)
 
     def _note(self, error: ClusterFailed, first: bool = False) -> None:
-        """Its first line: members' logs are kept beside the run."""
+        """Record the error's first line. The members' logs are saved with the run."""
         self.problems.insert(0 if first else len(self.problems), str(error).partition("\n")[0])
 
     def _setting(self, number: int, stop: trio.Event, began: int) -> RealSetting:
@@ -298,10 +301,12 @@ class _Run:
         self.world.failures.clear()
 
     async def _settle(self) -> None:
-        """The operator puts right what it has changed."""
+        """Wait for the operator to undo its changes."""
         with trio.move_on_after(_SETTLE_SECONDS):
             while self.operator.busy:  # noqa: ASYNC110 - jobs have no event
                 await trio.sleep(_POLL_SECONDS)
         if busy := self.operator.busy:
-            self.problems.append(f"{_SETTLE_SECONDS:g} s after healing: {', '.join(busy)} gets no answer")
+            self.problems.append(
+                f"{_SETTLE_SECONDS:g} s after healing: operator task did not finish: {', '.join(busy)}"
+            )
             self.operator.stop()

@@ -1,4 +1,4 @@
-"""What happens to a cluster of real processes while clients write to it."""
+"""Membership, leadership and snapshot scenarios on real processes under a write load."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from .tcp_relay import Passage, Relay
 
 __all__ = ["catch_up", "grow", "move_leaders", "replace"]
 
-#: Under load, and while another leader is found, its own two and five seconds can be too little.
+#: etcdctl's default timeouts of 2 s and 5 s can be too short under load or during an election.
 _PATIENT = ("--dial-timeout", "20s", "--command-timeout", "20s")
 _STRICT = "etcdserver: unhealthy cluster"
-#: A snapshot after little, and no other leader because a busy machine stood still for a second.
+#: Snapshot early, and do not elect a new leader just because a busy host stalled for a second.
 _SMALL_SCENE = ("--snapshot-count", "100", "--snapshot-catchup-entries", "50", "--election-timeout", "5000")
-#: The learner has not caught up, or is itself whom etcdctl has asked.
+#: Retryable errors of a promotion: the learner has not caught up, or etcdctl connected to the learner.
 _NOT_YET = ("in sync with leader", "not supported for learner")
 
 
 async def grow(folder: Path, *, largest: int = 5, etcdctl: str = "etcdctl") -> Report:
-    """From one member to ``largest`` and back to three, by etcdctl, with etcd's strict checks on.
+    """Grow from 1 member to ``largest`` and shrink to 3, using etcdctl and strict reconfiguration checks.
 
     Raises:
-        FleetFailed: a member did not start, catch up, or stop when it was removed.
+        ClusterFailed: A member did not start, did not catch up, or did not exit after its removal.
     """
     with ProcessCluster(folder, largest) as fleet:
         names = fleet.names
@@ -46,7 +46,7 @@ async def grow(folder: Path, *, largest: int = 5, etcdctl: str = "etcdctl") -> R
                 fleet.start(name, names[: number + 1], existing=True)
                 await fleet.healthy(name)
             stopped = []
-            for name in names[: max(0, largest - 3)]:  # the oldest go, the leader among them
+            for name in names[: max(0, largest - 3)]:  # remove the oldest members, including the leader
                 await _etcdctl(fleet, etcdctl, "member", "remove", await _member_id(fleet, name))
                 stopped.append(await fleet.ended(name))
         await fleet.agree()
@@ -56,13 +56,13 @@ async def grow(folder: Path, *, largest: int = 5, etcdctl: str = "etcdctl") -> R
 async def move_leaders(
     folder: Path, *, seconds: float = 60.0, every: float = 1.0, wanted: int | None = None
 ) -> Report:
-    """Three members, and every second another one leads.
+    """Transfer leadership repeatedly among 3 members.
 
     Args:
-        folder: For the members.
-        seconds: How long.
-        every: How many seconds a member leads at least.
-        wanted: So many moves instead, however long they take.
+        folder: The directory for the members' data and logs.
+        seconds: The duration of the scenario.
+        every: The minimum number of seconds between transfers.
+        wanted: If set, make this many transfers and ignore ``seconds``.
     """
     moves, longest = 0, 0.0
     with ProcessCluster(folder, 3) as fleet:
@@ -82,14 +82,14 @@ async def move_leaders(
 
 
 async def replace(folder: Path, *, etcdctl: str = "etcdctl") -> Report:
-    """Three members; a follower, then the leader, is killed and its disk is lost.
+    """In a cluster of 3, kill and wipe a follower and then the leader, and replace each.
 
-    Each time a learner with a new id takes its place, at the same address, and is promoted as soon as the
-    leader lets it, with etcd's strict checks on. The second time only the first newcomer's vote makes a
-    majority.
+    Each replacement is a learner with a new ID at the same address. It is promoted as soon as the leader
+    allows, with strict reconfiguration checks on. In the second round, the quorum depends on the vote of the
+    first replacement.
 
     Raises:
-        FleetFailed: a member did not start or catch up, or a change was refused for good.
+        ClusterFailed: A member did not start or catch up, or a membership change failed permanently.
     """
     numbers: dict[str, float] = {}
     with ProcessCluster(folder, 3) as fleet:
@@ -113,7 +113,7 @@ async def replace(folder: Path, *, etcdctl: str = "etcdctl") -> Report:
 
 
 async def _replace(fleet: ProcessCluster, etcdctl: str, dead: str) -> int:
-    """Kill a member, and have a voter in its place that knows nothing of it; how often it came too early."""
+    """Kill a member and replace it with a new voter. Return how often the promotion was rejected."""
     old_id = await _member_id(fleet, dead)
     fleet.kill(dead)
     await fleet.ended(dead)
@@ -125,14 +125,14 @@ async def _replace(fleet: ProcessCluster, etcdctl: str, dead: str) -> int:
     fleet.start(dead, fleet.names, existing=True)
     new_id = await _learner_id(fleet)
     if new_id == old_id:
-        raise ClusterFailed(f"{dead} was to have a new id, and has {old_id} again")
+        raise ClusterFailed(f"{dead} should have a new ID, but has {old_id} again")
     refused = await _etcdctl(fleet, etcdctl, "member", "promote", new_id, later=_NOT_YET)
     await fleet.healthy(dead)
     return refused
 
 
 async def catch_up(folder: Path, *, megabytes: int = 100, cut: bool = True) -> Report:
-    """A follower is away while so much is written that it needs a snapshot, which is cut in the middle."""
+    """Stop a follower until it needs a snapshot, restart it, and cut the snapshot transfer partway."""
     numbers: dict[str, float] = {}
     flags = _SMALL_SCENE if megabytes < 64 else ()
     with ProcessCluster(folder, 3, flags) as fleet:
@@ -180,7 +180,7 @@ async def catch_up(folder: Path, *, megabytes: int = 100, cut: bool = True) -> R
 
 
 async def _watch_memory(fleet: ProcessCluster, peaks: dict[str, int]) -> None:
-    """Note the most memory that each member has had, until cancelled."""
+    """Record each member's peak memory until cancelled."""
     while True:
         for name in fleet.running():
             peaks[name] = max(peaks.get(name, 0), fleet.memory_bytes(name))
@@ -199,7 +199,7 @@ async def _start_all(fleet: ProcessCluster) -> None:
 
 
 async def _fill(fleet: ProcessCluster, load: Load, megabytes: int) -> None:
-    """Write that much, in values of 50 kB of which no two are alike."""
+    """Write ``megabytes`` of distinct 50 kB values."""
     async with fleet.client(await fleet.leader()) as client, trio.open_nursery() as nursery:
 
         async def write(part: int) -> None:
@@ -218,13 +218,13 @@ async def _member_id(fleet: ProcessCluster, name: str) -> str:
 
 
 async def _learner_id(fleet: ProcessCluster) -> str:
-    async with fleet.client(await fleet.leader()) as client:  # the learner itself would refuse
+    async with fleet.client(await fleet.leader()) as client:  # a learner rejects this request
         members = await client.members(linearizable=True)
     return next(f"{member.id:x}" for member in members if member.is_learner)
 
 
 async def _move(fleet: ProcessCluster, leader: str, target: str, seconds: float = 30.0) -> None:
-    """Hand over; a transfer that the leader gave up, because the target was late, is asked for again."""
+    """Transfer leadership. Retry if the leader aborts the transfer because the target is slow."""
     wanted = int(await _member_id(fleet, target), 16)
     path, answer = "/etcdserverpb.Maintenance/MoveLeader", rpc.MoveLeaderResponse.FromString
     end = time.monotonic() + seconds
@@ -243,9 +243,9 @@ async def _move(fleet: ProcessCluster, leader: str, target: str, seconds: float 
 async def _etcdctl(
     fleet: ProcessCluster, program: str, *arguments: str, later: tuple[str, ...] = (), seconds: float = 30.0
 ) -> int:
-    """Run etcdctl against whoever runs; how often it was refused before.
+    """Run etcdctl against the running members, and return the number of rejected attempts.
 
-    While the cluster does not count as healthy, or for a reason in ``later``, try again.
+    Retry while the cluster is reported unhealthy, or if the error contains a text in ``later``.
     """
     if shutil.which(program) is None:
         raise ClusterFailed(f"{program} is not installed")
@@ -267,7 +267,7 @@ async def _etcdctl(
 
 
 class _Cutter:
-    """Once cuts the connection that has carried so many bytes one way; for a ``Relay``."""
+    """Cuts, once, the first ``Relay`` connection that has carried ``after_bytes`` in one direction."""
 
     def __init__(self, after_bytes: int) -> None:
         self._after_bytes = after_bytes

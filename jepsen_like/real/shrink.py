@@ -1,7 +1,7 @@
-"""Making a failing schedule short when the members are real, as far as time allows.
+"""Shrink a failing schedule on real processes within a time limit.
 
-The same faults need not find the same again. So a smaller schedule is tried a few times before it counts as
-harmless, and what is kept in the end is the run that failed with the fewest faults, not another one.
+Real runs are not deterministic, so a smaller schedule is run several times before it counts as passing. The
+saved result is the actual failing run with the fewest faults, not a rerun.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .runner import RealRun, carry_out_for_real
 
 __all__ = ["TRIES", "shrink_for_real"]
 
-#: So often the same faults are tried before they count as harmless.
+#: How many runs of a plan must pass before it counts as passing.
 TRIES: Final = 3
 _DIFFER: Final = "data differ"
 
@@ -33,12 +33,12 @@ def shrink_for_real(
     tell: Callable[[str], None],
     carry_out: Callable[[Plan], RealRun] = carry_out_for_real,
 ) -> RealRun | None:
-    """Shrink for about ``seconds``, or until Ctrl-C; keep the smallest run that failed alike in ``target``.
+    """Shrink for about ``seconds`` or until Ctrl-C, and save the smallest equivalent failure in ``target``.
 
-    ``tell`` hears what came of each smaller plan.
+    ``tell`` receives the result of each candidate plan.
 
     Returns:
-        That run; None when the failure never came again.
+        The saved run, or None if the failure was never reproduced.
     """
     end, best = time.monotonic() + seconds, list[RealRun]()
 
@@ -53,15 +53,15 @@ def shrink_for_real(
                 return False
             if _alike(kept.outcome, found):
                 best.append(kept)
-                tell(f"{_size(candidate)}: fails, too")
+                tell(f"{_size(candidate)}: still fails")
                 return True
-        tell(f"{_size(candidate)}: nothing in {TRIES} runs")
+        tell(f"{_size(candidate)}: passed {TRIES} runs")
         return False
 
     try:
         shrink_plan(plan, fails)
     except* KeyboardInterrupt:
-        pass  # what has been found so far is worth keeping
+        pass  # keep the best result so far
     if not best:
         return None
     outcome, record, logs = best[-1]
@@ -70,13 +70,13 @@ def shrink_for_real(
 
 
 def _size(plan: Plan) -> str:
-    """What a plan is made of: all that may have become less."""
+    """Describe the dimensions of a plan that shrinking can reduce."""
     faults = ", ".join(fault.kind for fault in plan.schedule or ()) or "no fault"
     return f"{faults} in {plan.seconds:g} s, {plan.clients} clients, {len(plan.sizes or ())} flags"
 
 
 def _alike(one: RunResult, other: RunResult) -> bool:
-    """Both failed the same check, or in both members hold other data, whoever noticed it first."""
+    """Return whether both runs failed the same checker, or both found diverged members."""
     if one.verdict != "invalid":
         return False
     return one.checker == other.checker or (_DIFFER in one.reason and _DIFFER in other.reason)

@@ -1,4 +1,4 @@
-"""A relay before a port of loopback, which sees every piece of every connection, and may hold it or cut."""
+"""A TCP relay in front of a loopback port. It can delay any chunk or cut any connection."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .port_reservation import HOST
 
 __all__ = ["Passage", "Relay", "RelayConnection"]
 
-#: Asked for each piece of one connection, with whether it goes towards the port; False cuts the connection.
+#: Called with each chunk of a connection, and whether it goes to the server. False cuts the connection.
 Passage: TypeAlias = Callable[[bytes, bool], Awaitable[bool]]
 
 _ENDED: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
@@ -23,11 +23,11 @@ _BACKLOG: Final = 128
 
 
 class Relay:
-    """Passes on what clients of one port send and get; ``run`` serves.
+    """Forwards connections to one server port while ``run`` is running.
 
     Args:
-        port: where the server listens.
-        passage: makes the judge of a new connection.
+        port: The server's port.
+        passage: Creates the ``Passage`` for each new connection.
     """
 
     def __init__(self, port: int, passage: Callable[[], Passage]) -> None:
@@ -35,12 +35,12 @@ class Relay:
         self._passage = passage
         self._listening = socket.create_server((HOST, 0), backlog=_BACKLOG)
         self._listening.setblocking(False)
-        #: Where clients must dial.
+        #: The port that clients must dial.
         self.port: int = self._listening.getsockname()[1]
-        self.lines: dict[RelayConnection, None] = {}  # that are open
+        self.lines: dict[RelayConnection, None] = {}  # the open connections
 
     async def run(self) -> None:
-        """Serve until cancelled; once."""
+        """Serve until cancelled. May be called only once."""
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._listening))
         await trio.serve_listeners(self._serve, [listener])
 
@@ -54,7 +54,7 @@ class Relay:
 
 
 class RelayConnection:
-    """One connection. The port is dialled when the client has said something that may pass."""
+    """One relayed connection. The server is dialed after the client's first chunk is allowed through."""
 
     def __init__(self, client: trio.SocketStream, passage: Passage) -> None:
         self.passage = passage
@@ -63,7 +63,7 @@ class RelayConnection:
         self._halved = False
 
     async def carry(self, port: int) -> None:
-        """Pass on in both directions until one end closes."""
+        """Forward data in both directions until one end closes."""
         with suppress(*_ENDED):
             async with self._client:
                 first = bytes(await self._client.receive_some())
@@ -85,19 +85,19 @@ class RelayConnection:
                     break
                 await target.send_all(data)
         if self._halved and source.socket.fileno() < 0:
-            return  # the other end does not know yet; what it says next is answered with a reset
+            return  # the other end gets a reset when it next sends
         if self._halved:
             _reset(source)
         scope.cancel()
 
     def reset(self) -> None:
-        """Reset it at both ends."""
+        """Reset both ends."""
         for stream in (self._client, self._server):
             if stream is not None:
                 _reset(stream)
 
     def halve(self, *, client: bool) -> None:
-        """Reset it at one end, the client's or the server's; the other hears of it once it speaks."""
+        """Make the connection half-open: reset one end. The other end finds out when it next sends."""
         stream = self._client if client else self._server
         if stream is not None and self._server is not None:
             self._halved = True

@@ -1,8 +1,7 @@
-"""What ``sim.world.world.SimWorld`` and ``sim.cluster.Cluster`` are to faults and operators, for real
-processes.
+"""The counterparts of ``sim.world.world.SimWorld`` and ``sim.cluster.Cluster`` for real processes.
 
-So ``sim.faults.nemesis.Nemesis`` plays the same schedules here, with the same breakers where these only touch
-links and lives, and ``sim.faults.operator.Operator`` does its jobs by the same calls.
+They let ``sim.faults.nemesis.Nemesis`` play the same schedules with the same injectors, as far as those act
+only on links and processes. ``sim.faults.operator.Operator`` runs its jobs through the same calls.
 """
 
 from __future__ import annotations
@@ -28,24 +27,24 @@ from .processes import ClusterFailed, NeverStarted, ProcessCluster
 
 __all__ = ["Members", "Processes"]
 
-_ASK_SECONDS: Final = 0.3  # between two questions who leads
-_FRESH_SECONDS: Final = 1.5  # so long an answer counts
+_ASK_SECONDS: Final = 0.3  # between two status requests
+_FRESH_SECONDS: Final = 1.5  # how long a status stays valid
 _JOIN_SECONDS: Final = 0.5  # between two attempts to join
 
 
 class Scheduler(Time):
-    """Functions that are called when their time comes, as by ``sim.engine.engine.Engine``."""
+    """Calls functions at given times, like ``sim.engine.engine.Engine``."""
 
     def __init__(self, seed: int, nursery: trio.Nursery) -> None:
         super().__init__(seed)
         self._nursery = nursery
 
     def at(self, when: int, function: Callable[[Any], object], argument: Any = None) -> None:
-        """Call ``function(argument)`` then; not at all when the run has ended before."""
+        """Call ``function(argument)`` at ``when`` ns, unless the run ends first."""
         self._nursery.start_soon(self._call, when, function, argument)
 
     def after(self, delay: int, function: Callable[[Any], object], argument: Any = None) -> None:
-        """The same, so many ns from now."""
+        """Call ``function(argument)`` after ``delay`` ns."""
         self.at(self.now + delay, function, argument)
 
     async def _call(self, when: int, function: Callable[[Any], object], argument: Any) -> None:
@@ -54,29 +53,30 @@ class Scheduler(Time):
 
 
 class Processes:
-    """Members are processes of a fleet; programs beside them are tasks of this one.
+    """A world in which members are real processes, and other programs are tasks in this process.
 
     Args:
-        fleet: of the members.
-        nursery: for relays and programs; cancel it at the end.
-        seed: of what links draw.
+        fleet: The members' processes.
+        nursery: Runs the relays and programs. Cancel it at the end of the run.
+        seed: The seed for the links.
     """
 
     def __init__(self, fleet: ProcessCluster, nursery: trio.Nursery, seed: int) -> None:
         self.engine = Scheduler(seed, nursery)
         self.network = ProxyNetwork(self.engine)
-        self.on_crash_point: Callable[[str, str], None] | None = None  # no crash waits here
+        # never called: there are no crash points
+        self.on_crash_point: Callable[[str, str], None] | None = None
         self.fleet = fleet
         self._nursery = nursery
-        self.retired: dict[str, None] = {}  # members that were removed, and stay down
-        self.failures: list[str] = []  # members that ended by themselves
+        self.retired: dict[str, None] = {}  # removed members, which are not restarted
+        self.failures: list[str] = []  # unexpected exits of members
         self.seed = seed
         self._killed: dict[str, None] = {}
         self._programs: dict[str, trio.CancelScope] = {}
 
     @property
     def now(self) -> float:
-        """Seconds since the beginning."""
+        """Seconds since the start of the run."""
         return self.engine.now / 1e9
 
     @property
@@ -89,10 +89,10 @@ class Processes:
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
 
-    # -- life and death ---------------------------------------------------------------------------
+    # Process lifecycle.
 
     def start(self, name: str, program: Callable[[World], Awaitable[object]]) -> None:
-        """Run a program beside the members."""
+        """Run a program as a task."""
         scope = self._programs[name] = trio.CancelScope()
         self._nursery.start_soon(self._run, name, program, scope)
 
@@ -107,7 +107,7 @@ class Processes:
         return name in self._programs or name in self.fleet.running()
 
     def kill(self, name: str) -> bool:
-        """Kill a member (SIGKILL) or a program; False when it does not run."""
+        """Kill a member with SIGKILL, or cancel a program. Return False if it was not running."""
         if name in self._programs:
             self._programs[name].cancel()
             return True
@@ -120,11 +120,11 @@ class Processes:
         return True
 
     def crash(self, name: str, mode: str | None = None) -> bool:
-        """The same: the machine's power stays on, whatever ``mode`` says."""
+        """Like ``kill``. ``mode`` is ignored: a power loss cannot be injected."""
         return self.kill(name)
 
     def restart(self, name: str) -> bool:
-        """Start a member again; False when it runs, was removed, or is out of service."""
+        """Restart a member. Return False if it is running, was removed, or is out of service."""
         host = self.host(name)
         if name in self.fleet.running() or name in self.retired or not host.in_service:
             return False
@@ -133,32 +133,32 @@ class Processes:
         return True
 
     def begin_anew(self, name: str, flags: Sequence[str] = ()) -> None:
-        """Start a member that does not run, whatever the reason."""
+        """Start a stopped member unconditionally."""
         self._killed.pop(name, None)
         self.host(name).disk.failed = False
         self.fleet.restart(name, flags)
 
     def see_end(self, name: str) -> None:
-        """Note as a failure when a member does not run that nobody has killed, and whose disk was good."""
+        """Record a failure if a member has exited without being killed and without a disk fault."""
         if name in self.fleet.running() or name in self._killed or self.host(name).disk.failed:
             return
         self._killed[name] = None
         last = self.fleet.tail(name).rpartition("\n")[2]
-        self.failures.append(f"{name} ended at {self.now:.3f} s or before: {last[:500]}")
+        self.failures.append(f"{name} exited at {self.now:.3f} s or earlier: {last[:500]}")
 
     def pause(self, name: str) -> None:
         self.host(name).paused = True
         self.fleet.kill(name, signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
-        """Let a member go on; nothing when it was killed meanwhile."""
+        """Resume a paused member. Does nothing if it was killed in the meantime."""
         if self.host(name).paused:
             self.host(name).paused = False
             self.fleet.kill(name, signal.SIGCONT)
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """What a member said last of itself. ``term`` 0: it does not lead."""
+    """A member's latest reported status. ``term`` is 0 unless it is the leader."""
 
     persisted_index: int
     term: int
@@ -166,29 +166,29 @@ class MemberStatus(msgspec.Struct, frozen=True):
 
 
 class Members:
-    """A cluster behind relays; who is a member changes as the operator says.
+    """A cluster behind relays, whose membership the operator changes.
 
     Args:
-        kept: so many entries a leader surely has in its log.
+        kept: The minimum number of entries that a leader retains in its log.
     """
 
     def __init__(self, world: Processes, nursery: trio.Nursery, kept: int) -> None:
         self._world, self._fleet, self._nursery, self._kept = world, world.fleet, nursery, kept
         self.names = self._fleet.names
         self.states: dict[str, MemberStatus] = {}
-        self.nodes: dict[str, int] = {}  # the process of each that has served
-        self.version = ""  # as they say themselves
-        self.upgrading = False  # only simulated members have another version of anything
-        #: Fields of ``MemberConfig`` that one member has from its next start on.
+        self.nodes: dict[str, int] = {}  # the process ID of each member that has responded
+        self.version = ""  # as reported by the members
+        self.upgrading = False  # only simulated members can be upgraded
+        #: ``MemberConfig`` fields that apply to one member from its next start.
         self.options_of: dict[str, Mapping[str, object]] = {}
         self._client_ports: dict[str, int] = {}
-        #: Where others dial a member: now, and after its next move.
+        #: Each member's advertised peer port: the current one, and the one after its next move.
         self._doors: dict[str, tuple[int, int]] = {}
         for name in self.names:
             self._connect(name)
 
     async def start(self) -> None:
-        """Start every member, and wait until all serve; ``NeverStarted`` when one does not."""
+        """Start every member and wait until all serve. Raise ``NeverStarted`` if one does not."""
         for name in self.names:
             self._fleet.start(name, self.names)
         for name in self.names:
@@ -197,8 +197,8 @@ class Members:
             except ClusterFailed as error:
                 program = shlex.join(self._fleet.program)
                 raise NeverStarted(
-                    f"{program} does not serve as a member of {len(self.names)}, before any fault. "
-                    f"It must take etcd's flags. {error}"
+                    f"{program} failed to serve in a cluster of {len(self.names)} before any fault was "
+                    f"injected. It must accept etcd's flags. {error}"
                 ) from error
 
     def _connect(self, name: str) -> None:
@@ -211,7 +211,7 @@ class Members:
         for function in (here.run, there.run, clients.run, lambda: self._ask(name)):
             self._nursery.start_soon(function)
 
-    # -- where they are ---------------------------------------------------------------------------
+    # Addresses.
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -219,13 +219,13 @@ class Members:
         return tuple(self.client_url(name) for name in self.names)
 
     def client_url(self, name: str) -> str:
-        """Where clients reach a member, as faults let them."""
+        """Return a member's client URL, which goes through the fault-injecting relay."""
         return f"http://{HOST}:{self._client_ports[name]}"
 
     def peer_url(self, name: str, *, moved: bool = False) -> str:
-        """Where other members reach it; one of a new name gets its ports now.
+        """Return a member's peer URL, reserving ports if the name is new.
 
-        ``moved``: where they will after its next move.
+        With ``moved``, return the URL after its next move.
         """
         if name not in self._fleet.names:
             self._fleet.add(name)
@@ -233,23 +233,23 @@ class Members:
         return f"http://{HOST}:{self._doors[name][moved]}"
 
     def move(self, name: str) -> None:
-        """The cluster was told that a member is at its other peer URL; both lead there."""
+        """Switch a member to its other peer URL after a MemberUpdate. Both URLs keep working."""
         self._doors[name] = self._doors[name][::-1]
         self._fleet.advertised[name] = self._doors[name][0]
 
     def host_at(self, url: str) -> str:
-        """Whose peer URL it is, or was."""
+        """Return the member that has or had this peer URL."""
         port = int(url.rpartition(":")[2])
         return next((name for name, doors in self._doors.items() if port in doors), url)
 
-    # -- who they are -----------------------------------------------------------------------------
+    # Membership.
 
     def start_one(self, name: str) -> None:
-        """Start a member that does not run, with its own options."""
+        """Start a stopped member with its own options."""
         self._world.begin_anew(name, flags_of_fields(self.options_of.get(name, {}), self._fleet.program))
 
     def join(self, name: str, beside: Sequence[str]) -> None:
-        """Start one more member, after it was added to the cluster by a client."""
+        """Start a new member after a client has added it to the cluster."""
         self.names = (*self.names, name)
         self._world.retired.pop(name, None)
         self.states.pop(name, None)
@@ -257,32 +257,32 @@ class Members:
         self._nursery.start_soon(self._see_it_join, name)
 
     async def _see_it_join(self, name: str) -> None:
-        """Nobody may have told it of the cluster yet: then it ends, and tries again."""
+        """Restart a joining member until it responds. It exits if its peers do not know of it yet."""
         while name in self.names and name not in self.states:
             if name not in self._fleet.running():
                 self.start_one(name)
             await trio.sleep(_JOIN_SECONDS)
 
     def leave(self, name: str) -> None:
-        """A member was removed: it ends by itself."""
+        """Record that a member was removed. Its process exits on its own."""
         self._world.retired[name] = None
         self.names = tuple(other for other in self.names if other != name)
 
     def leader(self) -> str | None:
-        """The member that said last to lead, in the highest term; None when nobody does."""
+        """Return the member that recently reported leadership in the highest term, or None."""
         late = trio.current_time() - _FRESH_SECONDS
         found = [(seen.term, name) for name, seen in self.states.items() if seen.term and seen.when > late]
         return max(found)[1] if found else None
 
     def left_behind(self, name: str) -> bool:
-        """The leader may have let go what a member lacks of the log."""
+        """Return whether the leader may have compacted log entries that the member lacks."""
         leader, seen = self.leader(), self.states.get(name)
         if leader is None or seen is None:
             return False
         return self.states[leader].persisted_index - seen.persisted_index > self._kept
 
     async def _ask(self, name: str) -> None:
-        """Ask a member again and again whether it leads, past its relay; until cancelled."""
+        """Poll a member's status until cancelled, bypassing its relay."""
         while True:
             if name in self._fleet.running():
                 async with self._fleet.client(name, 1.0) as client:

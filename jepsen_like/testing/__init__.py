@@ -1,1 +1,1 @@
-"""Tests of users' own Trio code in simulated worlds: search for a failure, shrink it, tell it, replay it."""
+"""Simulation testing for users' Trio code: find a failure, shrink it, report it and replay it."""

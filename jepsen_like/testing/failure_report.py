@@ -1,4 +1,4 @@
-"""What a person is told of a simulated test that failed."""
+"""The failure report of a simulated test."""
 
 from __future__ import annotations
 
@@ -13,28 +13,32 @@ _MOST_LINES = 40
 
 
 def tell(ran: SimulationResult, commands: list[str], found: SimulationResult) -> str:
-    """The note under the error: the faults that it takes, what happened, and how to see it again.
+    """Return the note that is added to the error: the faults, the timeline and the replay commands.
 
     Args:
-        commands: show the run again.
-        found: the first run of the plan; if this one differs, the test depends on more than its plan.
+        commands: The commands that reproduce the run.
+        found: The first run of the same plan. If ``ran`` differs from it, the test is nondeterministic.
     """
-    lines = ["", f"It takes {_faults(ran)}"]
+    lines = ["", f"Fails {_faults(ran)}"]
     lines += [f"  {line.strip()}" for line in describe_schedule(ran.plan.schedule)]
     if ran.happenings:
-        lines += ["What happened, in virtual seconds since the test began:", *_happenings(ran.happenings)]
+        lines += ["Timeline, in virtual seconds since the test started:", *_happenings(ran.happenings)]
     if (found.digest, found.seconds, found.happenings) != (ran.digest, ran.seconds, ran.happenings):
         lines += [
-            "The same plan ran differently this time: the test depends on more than its world,",
-            "as on state that runs share, on the order of a set, or on id().",
+            "The test is nondeterministic: the same plan produced a different run.",
+            "Check for state shared between runs, set iteration order, or use of id().",
         ]
-    return "\n".join([*lines, "See it again:", *(f"  {command}" for command in commands)])
+    return "\n".join([*lines, "To reproduce:", *(f"  {command}" for command in commands)])
 
 
 def _faults(ran: SimulationResult) -> str:
     if not ran.plan.schedule:
-        return "no fault at all."
-    return "one fault:" if len(ran.plan.schedule) == 1 else f"{len(ran.plan.schedule)} faults:"
+        return "without any injected fault."
+    return (
+        "with 1 injected fault:"
+        if len(ran.plan.schedule) == 1
+        else f"with {len(ran.plan.schedule)} injected faults:"
+    )
 
 
 def _happenings(happenings: list[TimelineEvent]) -> list[str]:
@@ -42,4 +46,4 @@ def _happenings(happenings: list[TimelineEvent]) -> list[str]:
     last = happenings[max(0, left_out) :]
     width = max((len(line.host) for line in last), default=0)
     told = [f"  {line.at:9.3f}  {line.host:<{width}}  {line.text}" for line in last]
-    return [f"  ... {left_out} lines", *told] if left_out > 0 else told
+    return [f"  ... {left_out} earlier lines omitted", *told] if left_out > 0 else told

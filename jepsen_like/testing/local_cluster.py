@@ -1,7 +1,7 @@
-"""A cluster of real processes on this machine for tests of one's own, with faults on demand.
+"""A local cluster of real processes for users' tests, with fault injection.
 
-Every method returns when what it does is done, so that it serves tests of any kind: plain ones, asyncio's,
-Trio's. The waiting is done on a Trio loop in a thread.
+Every method blocks until it is done, so it works in synchronous, asyncio and Trio tests alike. The
+asynchronous work runs on a Trio loop in a separate thread.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ _EVERYTHING = b"\0"
 
 
 class LocalCluster:
-    """Members n1, n2, ... on free ports of loopback, ready when the ``with`` block begins.
+    """A cluster of real processes on free loopback ports. It is ready when the ``with`` block starts.
 
     Args:
-        members: 1 to 9.
-        flags: for every member, as on its command line: ``("--quota-backend-bytes", "100000")``.
-        program: a command that takes etcd's flags, to be run instead of Tercet.
+        members: The number of members, 1 to 9. They are named n1, n2, and so on.
+        flags: Command-line arguments for every member, such as ``("--quota-backend-bytes", "100000")``.
+        program: A command to run instead of Tercet. It must accept etcd's flags.
 
     Example::
 
@@ -47,7 +47,7 @@ class LocalCluster:
 
     def __init__(self, members: int = 3, flags: Sequence[str] = (), program: Sequence[str] = ()) -> None:
         if not 1 <= members <= 9:
-            raise ValueError(f"need 1 to 9 members, got {members}")
+            raise ValueError(f"members must be between 1 and 9, got {members}")
         self.members = tuple(f"n{number + 1}" for number in range(members))
         self._flags, self._program = tuple(flags), tuple(program)
         self._stack = ExitStack()
@@ -80,33 +80,37 @@ class LocalCluster:
         self.close()
 
     def close(self) -> None:
-        """End all members; their data is gone."""
+        """Stop all members and delete their data."""
         self._stack.close()
 
-    # -- what a client needs ----------------------------------------------------------------------
+    # Inspection.
 
     @property
     def endpoints(self) -> str:
-        """Where clients reach the members: URLs with commas between, as ``ETCDCTL_ENDPOINTS`` has them."""
+        """The client URLs of all members, separated by commas as in ``ETCDCTL_ENDPOINTS``."""
         return ",".join(self._fleet.urls)
 
     def endpoint(self, member: str) -> str:
-        """The URL of one member."""
+        """Return the client URL of one member."""
         return self._fleet.url(self._known(member))
 
     @property
     def leader(self) -> str:
-        """Who leads; waits up to 20 s until somebody does."""
+        """The name of the current leader. Waits up to 20 s for one to be elected."""
         return self._loop.call(self._fleet.leader)
 
     def log(self, member: str) -> str:
-        """The last lines that a member has logged."""
+        """Return the last lines of a member's log."""
         return self._fleet.tail(self._known(member))
 
-    # -- faults -----------------------------------------------------------------------------------
+    # Faults.
 
     def cut(self, member: str, *others: str) -> FaultHandle:
-        """Let a member and others (none named: all) not hear each other; clients still reach them."""
+        """Partition ``member`` from ``others`` (default: all members). Clients can still reach all members.
+
+        Returns:
+            A handle that heals the partition.
+        """
         near, far = [self._known(member)], [self._known(name) for name in others or self.members]
         links = self._wires.links(near, far) + self._wires.links(far, near)
 
@@ -118,38 +122,39 @@ class LocalCluster:
         return self._breakage(lambda: cut(-1))
 
     def pause(self, member: str) -> FaultHandle:
-        """Stop a member's process (SIGSTOP); healed, it goes on."""
+        """Suspend a member's process with SIGSTOP. Healing the returned handle resumes it."""
         self._fleet.kill(self._known(member), signal.SIGSTOP)
         return self._breakage(lambda: self._fleet.kill(member, signal.SIGCONT))
 
     def crash(self, member: str) -> FaultHandle:
-        """Kill a member (SIGKILL); healed, it runs again and serves."""
+        """Kill a member with SIGKILL. Healing the returned handle restarts it and waits until it serves."""
         self._killed[self._known(member)] = None
         self._fleet.kill(member)
         self._loop.call(self._fleet.ended, member)
         return self._breakage(lambda: self._restart(member))
 
     def heal(self) -> None:
-        """Put everything right that is broken, and wait until all members serve.
+        """Heal all faults, and wait until every member serves requests.
 
         Raises:
-            FleetFailed: one does not, or has ended by itself; its last lines are in the text.
+            ClusterFailed: A member does not serve, or exited unexpectedly. The message includes the end of
+                its log.
         """
         for breakage in reversed(self._broken):
             breakage.heal()
         self._broken.clear()
         self._wait_for(self.members)
 
-    # -- between two tests ------------------------------------------------------------------------
+    # Reuse between tests.
 
     def finish(self) -> bool:
-        """Heal, see that all members hold the same data, and delete all keys and leases.
+        """Heal all faults, check that the members have the same data, and delete all keys and leases.
 
         Returns:
-            Whether the cluster is as good as new: nobody turned authentication on or changed the members.
+            Whether the cluster can be reused: authentication is off and the membership is unchanged.
 
         Raises:
-            FleetFailed: a member has ended by itself, does not serve, or holds other data.
+            ClusterFailed: A member exited unexpectedly, does not serve, or has diverged.
         """
         self.heal()
         self._loop.call(self._fleet.agree)
@@ -171,7 +176,7 @@ class LocalCluster:
             members = await client.members()
         return len(members) == len(self.members)
 
-    # -- inside -----------------------------------------------------------------------------------
+    # Internals.
 
     def _known(self, member: str) -> str:
         if member not in self.members:
@@ -190,25 +195,26 @@ class LocalCluster:
     def _wait_for(self, members: Sequence[str]) -> None:
         for name in members:
             if name not in self._fleet.running():
-                raise ClusterFailed(f"{name} has ended by itself:\n{self._fleet.tail(name)}")
+                raise ClusterFailed(f"{name} exited unexpectedly:\n{self._fleet.tail(name)}")
             self._loop.call(self._fleet.healthy, name)
 
 
 class SpareCluster:
-    """Keeps the cluster of one test for the next one, since starting it takes a second or two."""
+    """Reuses one cluster across tests, because starting a cluster takes 1 to 2 s."""
 
     def __init__(self) -> None:
         self._spare: LocalCluster | None = None
 
     @contextmanager
     def lend(self) -> Iterator[LocalCluster]:
-        """A cluster without keys; raises what ``LocalCluster.finish`` does when the test has left it."""
+        """Yield an empty cluster. On exit, raise the errors of ``LocalCluster.finish``."""
         cluster = self._spare or LocalCluster().__enter__()
         self._spare = None
         try:
             yield cluster
             for member in cluster.members:
-                print(f"the last lines of {member}:\n{cluster.log(member)}\n")  # seen when the test failed
+                # pytest shows this if the test fails
+                print(f"end of the log of {member}:\n{cluster.log(member)}\n")
             if cluster.finish():
                 self._spare = cluster
         finally:
@@ -216,6 +222,6 @@ class SpareCluster:
                 cluster.close()
 
     def close(self) -> None:
-        """End the cluster that nobody uses."""
+        """Stop the cached cluster."""
         if self._spare is not None:
             self._spare.close()

@@ -1,8 +1,8 @@
-"""What one simulated test depends on besides its code, as a text that fits into a command.
+"""The plan of a simulated test (its seed and faults), and a compact text form for the command line.
 
-``7`` is a seed without faults; ``7,pause@120+400:c1,latency@0+900:n1=50`` has a pause of c1 that begins after
-120 ms and lasts 400 ms, and 50 ms more delay around n1. Hosts are joined by ``/``. ``7,pct`` lets tasks have
-lasting priorities.
+``7`` is a seed without faults. ``7,pause@120+400:c1,latency@0+900:n1=50`` pauses c1 at 120 ms for 400 ms, and
+adds 50 ms of latency to n1. Several hosts are joined with ``/``. ``7,pct`` schedules tasks by priority
+(probabilistic concurrency testing, PCT).
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ _FAULT = re.compile(
 
 
 class TestPlan(msgspec.Struct, frozen=True):
-    """A seed, the faults, and whether tasks have priorities (``sim.testbed.scheduler_hook.Priorities``)."""
+    """A seed, a fault schedule, and whether to use PCT (``sim.testbed.scheduler_hook.Priorities``)."""
 
-    __test__ = False  # for pytest
+    __test__ = False  # keeps pytest from collecting this class
 
     seed: int = 0
     schedule: Schedule = ()
@@ -42,14 +42,14 @@ def _written(fault: Fault) -> str:
 
 
 def read_plan(text: str) -> TestPlan:
-    """The plan that ``str`` wrote, or a person.
+    """Parse the text form of a plan.
 
     Raises:
-        ValueError: it is none; the text says which part.
+        ValueError: The text is invalid. The message names the invalid part.
     """
     seed, *parts = text.strip().split(",")
     if not seed.isdecimal():
-        raise ValueError(f"need a seed first, as in 7,pause@120+400:c1, got {seed!r}")
+        raise ValueError(f"a plan must start with a seed, as in 7,pause@120+400:c1; got {seed!r}")
     pct = parts[:1] == ["pct"]
     return TestPlan(int(seed), tuple(sorted(map(_read, parts[pct:]))), pct)
 
@@ -57,7 +57,7 @@ def read_plan(text: str) -> TestPlan:
 def _read(text: str) -> Fault:
     found = _FAULT.fullmatch(text)
     if found is None:
-        raise ValueError(f"need KIND@BEGIN+DURATION:HOSTS=AMOUNT, times in ms, got {text!r}")
+        raise ValueError(f"expected KIND@BEGIN+DURATION:HOSTS=AMOUNT with times in ms, got {text!r}")
     if found["kind"] not in KINDS:
         raise ValueError(no_such("fault", found["kind"], KINDS))
     targets = tuple(found["targets"].split("/")) if found["targets"] else ()

@@ -1,4 +1,4 @@
-"""One run of a test in a simulated world, and what is known of it afterwards."""
+"""Run a test once in a simulated world and collect the result."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tercet.sim.testbed.world import SimulatedWorld, TimelineEvent
 
 from .plan import TestPlan
 
-__tracebackhide__ = True  # pytest shows the test's own code
+__tracebackhide__ = True  # pytest shows only the test's frames
 
 __all__ = ["NotAwaited", "Setup", "SimulatedTest", "SimulationResult", "carry_out"]
 
@@ -24,7 +24,7 @@ _FORGOTTEN = "coroutine .* was never awaited"
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
-    """What the world of a test has; see ``simulate``."""
+    """The configuration of a test's world; see ``simulate``."""
 
     members: int
     clients: int
@@ -33,28 +33,28 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a run."""
+    """The result of one run."""
 
     plan: TestPlan
     error: BaseException | None
     digest: str
-    seconds: float  # virtual, of the test
-    hosts: tuple[str, ...]  # that faults may hit
+    seconds: float  # the test's duration in virtual time
+    hosts: tuple[str, ...]  # the possible targets of faults
     happenings: list[TimelineEvent]
 
 
 class NotAwaited(AssertionError):
-    """The test called an async function and did not wait for it: nothing was done."""
+    """The test called an async function without awaiting it, so the call had no effect."""
 
 
 def _forgotten(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
-    """The first coroutine that nobody awaited, as an error; other warnings are given again."""
+    """Return an error for the first coroutine that was never awaited. Re-emit all other warnings."""
     found = None
     for warning in caught:
         text = str(warning.message)
         if re.match(_FORGOTTEN, text):
             place = f"{warning.filename}:{warning.lineno}"
-            found = found or NotAwaited(f"{text}: write `await` before it, {place}")
+            found = found or NotAwaited(f"{text}: add `await` at {place}")
         else:
             warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
     return found
@@ -63,9 +63,9 @@ def _forgotten(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
 def carry_out(
     test: SimulatedTest, setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | None = None
 ) -> SimulationResult:
-    """Run the test once; a function of the plan, if the test is one of its world.
+    """Run the test once. For a deterministic test, the result depends only on ``plan``.
 
-    ``trace`` gets the trace of all members, and changes nothing.
+    ``trace`` receives the trace of all members and does not affect the run.
     """
     world = SimulatedWorld(
         plan.seed,
@@ -84,7 +84,7 @@ def carry_out(
             world.run(test)
         except (KeyboardInterrupt, SystemExit):
             raise
-        except BaseException as raised:  # pytest.fail raises one that is no Exception
+        except BaseException as raised:  # pytest.fail raises a BaseException
             error = raised
     error = error or _forgotten(caught)
     return SimulationResult(

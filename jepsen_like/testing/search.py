@@ -1,8 +1,8 @@
-"""Look for a plan that makes a test fail, and make it short.
+"""Search for a plan that makes a test fail, and shrink it.
 
-The first run is a calm one: seed 0 and no fault. It shows how long the test takes and which hosts it has, so
-that faults are drawn for where and when something happens. Then Hypothesis draws seeds and schedules, and
-shrinks; or a list of seeds is gone through, each with a schedule of its own.
+The first run is a baseline with seed 0 and no faults. It reveals the test's duration and hosts, which
+determine when and where faults are generated. Then either Hypothesis generates and shrinks seeds and
+schedules, or a given list of seeds is run, each with a schedule derived from the seed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .runs import SimulationResult
 
 __all__ = ["by_hypothesis", "by_seeds", "faults_for", "for_simulations", "with_fewer_faults"]
 
-#: Families of what operators and a cluster's clients do, and of disks that fail; only when they are named.
+#: Operator actions, client faults and disk failures. These families are injected only when named.
 _OPERATOR = frozenset(
     {"compaction", "members", "auth", "transfer", "disk-corruption", "full", "errors", "client"}
 )
@@ -31,7 +31,7 @@ _OF_MEMBERS = frozenset({
     "black-hole", "cut-snapshot", "stall-after-fsync", "stall-after-apply", "torn-write",
     "isolate-leader", "crash-at-disk", "crash-in-sync", "crash-at-point", "crash-at-rare-point", "slow-disk",
 })  # fmt: skip
-_MARGIN = 1.5  # faults make a test longer
+_MARGIN = 1.5  # faults make a test run longer than its baseline
 _SHORTEST_SECONDS = 0.02
 _SEEDS = 2**32 - 1
 _OTHER_SEEDS = 5
@@ -40,7 +40,7 @@ Play = Callable[[TestPlan], SimulationResult]
 
 
 def faults_for(faults: str, members: int) -> tuple[str, ...]:
-    """The kinds that a test's option means: "all" is what happens to machines and networks by themselves."""
+    """Return the fault kinds that ``faults`` selects. "all" means the spontaneous host and network faults."""
     if faults != "all":
         return kinds_named(faults)
     return tuple(
@@ -53,10 +53,10 @@ def faults_for(faults: str, members: int) -> tuple[str, ...]:
 def by_hypothesis(
     play: Play, calm: SimulationResult, kinds: tuple[str, ...], members: int, own: settings
 ) -> SimulationResult | None:
-    """Let Hypothesis search and shrink; the shortest failure it knows, or None.
+    """Search and shrink with Hypothesis. Return the smallest failure, or None.
 
     Args:
-        own: how many examples, which database; what simulations need is added.
+        own: The user's settings, such as the number of examples; ``for_simulations`` adjusts them.
     """
     failed: list[SimulationResult] = []
 
@@ -78,9 +78,9 @@ def by_hypothesis(
 
 
 def with_fewer_faults(play: Play, ran: SimulationResult) -> SimulationResult:
-    """The failure without the faults that another seed does not need.
+    """Remove the faults without which the test still fails under another seed.
 
-    Even a fault that breaks nothing changes the order in which tasks run, and so may be kept for that alone.
+    Even a harmless fault changes the task order, so the shrinker may have kept it for that reason alone.
     """
     schedule = ran.plan.schedule
     for left_out in range(len(schedule)):
@@ -101,7 +101,7 @@ def _schedules(
 
 
 def _quiet(own: settings) -> settings:
-    """For a search of our own, which tells what it has found itself."""
+    """Return settings that silence Hypothesis's report, because ``simulate`` writes its own."""
     return settings(
         for_simulations(own),
         report_multiple_bugs=False,
@@ -111,7 +111,7 @@ def _quiet(own: settings) -> settings:
 
 
 def for_simulations(own: settings) -> settings:
-    """The same settings, but runs may take long, and there are no more of them than it takes."""
+    """Return ``own`` without deadlines, health checks for slow or large examples, and the explain phase."""
     checks = [*own.suppress_health_check, HealthCheck.too_slow, HealthCheck.data_too_large]
     phases = [phase for phase in own.phases if phase is not Phase.explain]
     return settings(own, deadline=None, suppress_health_check=checks, phases=phases)
@@ -120,7 +120,7 @@ def for_simulations(own: settings) -> settings:
 def by_seeds(
     play: Play, calm: SimulationResult, kinds: tuple[str, ...], seeds: Iterable[int]
 ) -> SimulationResult | None:
-    """Go through seeds until one fails, and shrink its schedule; None when none does. Odd ones use PCT."""
+    """Run ``seeds`` until one fails, and return the shrunk failure, or None. Odd seeds use PCT."""
     for seed in seeds:
         schedule = draw_schedule(seed, calm.hosts, _window(calm), kinds) if kinds and calm.hosts else ()
         ran = play(TestPlan(seed, schedule, pct=seed % 2 == 1))
@@ -136,5 +136,5 @@ def _shrunk(play: Play, ran: SimulationResult) -> SimulationResult:
 
 
 def _window(calm: SimulationResult) -> float:
-    """Virtual seconds in which faults begin."""
+    """Return the length in virtual seconds of the period in which faults may start."""
     return max(calm.seconds * _MARGIN, _SHORTEST_SECONDS)

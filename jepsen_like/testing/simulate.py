@@ -1,7 +1,7 @@
-"""``simulate``: a decorator that runs an async test in simulated worlds until one fails.
+"""``simulate``: a decorator that runs an async test in simulated worlds until it fails in one.
 
-Plain functions come out of it, so that pytest, pytest-trio, pytest-asyncio and anyio's plugin leave each
-other alone. What the plugin knows (the option that replays, a folder) it puts into ``Simulation``.
+The decorated test is a synchronous function, so it does not interact with pytest-trio, pytest-asyncio or
+anyio's plugin. The pytest plugin passes the replay option and the trace directory through ``Simulation``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .plan import TestPlan, read_plan
 from .runs import Setup, SimulationResult, carry_out
 from .search import by_hypothesis, by_seeds, faults_for, for_simulations
 
-__tracebackhide__ = True  # pytest shows the test's own code
+__tracebackhide__ = True  # pytest shows only the test's frames
 
 __all__ = ["Simulation", "make_known", "simulate"]
 
@@ -49,11 +49,12 @@ def simulate(
     limit: float = 600.0,
     machines: Iterable[type[StateMachine]] = (),
 ) -> Callable[[AsyncTest], Callable[..., None]]:
-    """Run an async test in many simulated worlds, and show the simplest one in which it fails.
+    """Run an async test in many simulated worlds, and report the simplest one in which it fails.
 
-    The test gets a ``SimulatedWorld`` as its argument ``world``; other arguments are fixtures as ever.
-    Hypothesis draws and shrinks, so its settings apply: ``@settings(max_examples=1000)`` above this one. With
-    ``@given(...)`` above it the test gets data of yours, too, and each example runs in a few worlds.
+    The test receives a ``SimulatedWorld`` in its parameter ``world``; its other parameters are ordinary
+    fixtures. Hypothesis generates and shrinks the worlds, so its settings apply: put
+    ``@settings(max_examples=1000)`` above this decorator. With ``@given(...)`` above it, the test also
+    receives generated data, and each example runs in a few worlds.
 
     Example::
 
@@ -66,41 +67,49 @@ def simulate(
             await world.run_clients(work)
 
     Args:
-        members: of a cluster, 0 to 9.
-        clients: hosts for the test's programs, >= 0; ``world.host`` makes more.
-        faults: what may happen by itself: "all", "none", or kinds and families with commas
-            (``tercet sim run --faults '?'`` lists them).
-        seeds: go through so many seeds, or these, instead of asking Hypothesis; with ``@given``: for each
-            example, 2 if nothing is said.
-        limit: virtual seconds that one run may take, > 0.
-        machines: state machines of one's own that the members have. One that looks at more than its
-            arguments and fields is found, too.
+        members: The number of cluster members, 0 to 9.
+        clients: The number of hosts for the test's programs, >= 0. ``world.host`` creates more.
+        faults: The faults to inject: "all", "none", or a comma-separated list of kinds and families. ``tercet
+            sim run --faults '?'`` lists them.
+        seeds: A number of seeds, or the seeds themselves, to run instead of searching with Hypothesis. With
+            ``@given``, these run for each example, and the default is 2.
+        limit: The time limit of one run in virtual seconds, > 0.
+        machines: The state machine classes that the members run. A state machine that depends on anything but
+            its arguments and fields fails the test.
+
+    Returns:
+        A decorator that turns the async test into a synchronous one.
+
+    Raises:
+        ValueError: An argument is out of range, or ``faults`` names an unknown fault.
     """
     if not 0 <= members <= 9 or clients < 0 or limit <= 0:
-        raise ValueError(f"need 0 to 9 members, clients >= 0, limit > 0, got {members}, {clients}, {limit}")
+        raise ValueError(
+            f"expected 0 to 9 members, clients >= 0 and limit > 0, got {members}, {clients} and {limit}"
+        )
     kinds = faults_for(faults, members)
     setup = Setup(members=members, clients=clients, limit=limit, machines=tuple(machines))
 
     def decorate(test: AsyncTest) -> Callable[..., None]:
         if not inspect.iscoroutinefunction(test):
-            raise TypeError(f"simulate needs an async function, and {test.__qualname__} is none")
+            raise TypeError(f"simulate requires an async function, but {test.__qualname__} is synchronous")
         return _wrapped(test, Simulation(setup, kinds, seeds))
 
     return decorate
 
 
 class Simulation:
-    """How one decorated test is run. The plugin sets ``replay`` and ``command``."""
+    """The configuration of one decorated test. The pytest plugin sets ``replay`` and ``folder``."""
 
     def __init__(self, setup: Setup, kinds: tuple[str, ...], seeds: int | Iterable[int] | None) -> None:
         self.setup = setup
         self.kinds = kinds
         self.seeds = range(seeds) if isinstance(seeds, int) else seeds
-        self.replay: str | None = None  # the text of a plan: run that one only
-        self.folder: Path | None = None  # for the trace of a failure
+        self.replay: str | None = None  # if set, run only this plan
+        self.folder: Path | None = None  # where to write the trace of a failure
 
     def run(self, test: AsyncTest, settings: hypothesis.settings) -> None:
-        """Search for a failure and raise it, with all that is known of it as its last note."""
+        """Search for a failure and raise its error, with the failure report as the last note."""
         play = partial(carry_out, test, self.setup)
         found = self._find(play, settings)
         if found is None:
@@ -114,7 +123,7 @@ class Simulation:
         raise error.with_traceback(_own_part(error))
 
     def _commands(self, plan: TestPlan, trace: list[bytes]) -> list[str]:
-        """What shows the failure again: the run, and its trace in the player if there are members."""
+        """Return the commands that replay the failure and, if there is a trace, open it in the player."""
         test = os.environ.get("PYTEST_CURRENT_TEST", "TEST").rpartition(" ")[0]
         commands = [f"pytest '{test}' --tercet-replay '{plan}'"]
         if trace and self.folder is not None:
@@ -141,7 +150,7 @@ class Simulation:
 
 
 def _refuse_strangers(ran: SimulationResult) -> None:
-    """A fault whose host was misspelled hits nobody, and the test passes: that must not look like a cure."""
+    """Reject a plan with an unknown host. Its fault would do nothing, and the test would appear fixed."""
     there = {LEADER, *ran.hosts}
     for fault in ran.plan.schedule:
         if unknown := [name for name in fault.targets if name not in there]:
@@ -149,7 +158,7 @@ def _refuse_strangers(ran: SimulationResult) -> None:
 
 
 def _own_part(error: BaseException) -> TracebackType | None:
-    """The traceback from the test's own code on; for errors raised on purpose only up to there, too."""
+    """Return the traceback from the test's first frame on. For expected errors, end it at its last frame."""
     frames = []
     trace = error.__traceback__
     while trace is not None:
@@ -181,12 +190,12 @@ def _wrapped(test: AsyncTest, simulation: Simulation) -> Callable[..., None]:
 
         simulation.run(once, settings)
 
-    # pytest shows the outermost function: let that be the test
+    # pytest shows the outermost function's source, so point that at the test.
     place = {"co_filename": test.__code__.co_filename, "co_firstlineno": test.__code__.co_firstlineno}
     run.__code__ = run.__code__.replace(**place)  # type: ignore[attr-defined]
     signature = inspect.signature(test)
     if "world" not in signature.parameters:
-        raise TypeError(f"{test.__qualname__} needs a parameter named world")
+        raise TypeError(f"{test.__qualname__} must have a parameter named world")
     others = [parameter for name, parameter in signature.parameters.items() if name != "world"]
     run.__signature__ = signature.replace(parameters=others, return_annotation=None)  # type: ignore[attr-defined]
     run.tercet_simulation = simulation  # type: ignore[attr-defined]
@@ -194,9 +203,9 @@ def _wrapped(test: AsyncTest, simulation: Simulation) -> Callable[..., None]:
 
 
 def make_known(test: Any) -> None:
-    """Let Hypothesis see a simulated test as one of its own, which the ``@given`` of a user has made already.
+    """Mark a simulated test as a Hypothesis test, or adjust its settings if it already uses ``@given``.
 
-    Not earlier: it would take that ``@given`` for a second one.
+    This must run after decoration; otherwise Hypothesis would reject the user's ``@given`` as a duplicate.
     """
     if is_hypothesis_test(test):
         own = test._hypothesis_internal_use_settings

@@ -1,6 +1,6 @@
-"""A Trio loop in a thread of its own, for callers that may block.
+"""A Trio loop in a separate thread, for blocking callers.
 
-They may be on a Trio loop themselves, as a test under pytest-trio is; ``trio.from_thread`` refuses those.
+The caller may itself run on Trio, for example under pytest-trio, where ``trio.from_thread`` cannot be used.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class TrioThread:
-    """A context manager; what still runs on the loop at its end is cancelled."""
+    """A context manager that runs the loop. Tasks that are still running at exit are cancelled."""
 
     def __enter__(self) -> TrioThread:
         ready: Future[None] = Future()
@@ -41,13 +41,13 @@ class TrioThread:
             await trio.sleep_forever()
 
     def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run ``await function(*args)`` there, and block until it has returned or raised."""
+        """Run ``await function(*args)`` on the loop, and block until it returns or raises."""
         done: Future[T] = Future()
         self._token.run_sync_soon(self._nursery.start_soon, _carry, done, function, args)
         return done.result()
 
     def leave(self, function: Callable[[], Awaitable[object]]) -> None:
-        """Leave a function running until the loop ends."""
+        """Start a background task that runs until the loop ends."""
         self._token.run_sync_soon(self._nursery.start_soon, function)
 
 
@@ -57,4 +57,4 @@ async def _carry(done: Future[T], function: Callable[..., Awaitable[T]], args: t
     except Exception as error:
         done.set_exception(error)
     finally:
-        done.cancel()  # nothing, unless the loop ends first
+        done.cancel()  # has an effect only if the task was cancelled

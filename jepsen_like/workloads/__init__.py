@@ -1,1 +1,1 @@
-"""What the clients of a campaign do."""
+"""Workloads: the clients that generate and record the operations of a run."""

@@ -1,7 +1,4 @@
-"""What an administrator's tools do while clients work: compact, compare the members' hashes, take a snapshot.
-
-A snapshot is read back and recorded as a stale read of everything, because that is what it is.
-"""
+"""Maintenance operations that run alongside the clients: compaction and comparison of the members' hashes."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ _CALL_SECONDS: Final = 2.0
 
 
 async def keep_up(recorder: Recorder, setting: ClientContext) -> None:
-    """Do one thing after the other until ``setting.stop``, and compare hashes once more then."""
+    """Run maintenance operations until ``setting.stop``, then compare the hashes once more."""
     draw = setting.world.rng.stream("upkeep")
     async with setting.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
         tools = _Tools(recorder, setting, client, draw)
@@ -42,7 +39,7 @@ class _Tools:
         self.recorder, self.setting, self.client, self.draw = recorder, setting, client, draw
 
     async def _revision(self) -> int:
-        """The newest; 0 when nobody says."""
+        """Return the latest revision, or 0 if the request fails."""
         try:
             found = await logged_in(self.client, lambda: self.client.get(b"\0", limit=1))
         except TercetError:
@@ -50,7 +47,7 @@ class _Tools:
         return int(found.header.revision)
 
     async def compact(self) -> None:
-        """Forget what is older than some revision, mostly a recent one; now and then ask for nonsense."""
+        """Compact at a random revision: usually a recent one, occasionally an invalid one."""
         draw, revision = self.draw, await self._revision()
         if not revision:
             return
@@ -65,7 +62,7 @@ class _Tools:
         return Response(done.header.revision)
 
     async def hashes(self) -> None:
-        """Ask every member for the hash of the same revision."""
+        """Request the hash of the same revision from every member."""
         at = await self._revision()
         if self.draw.random() < 0.5:
             at = max(at - self.draw.randrange(20), 0)
@@ -77,6 +74,6 @@ class _Tools:
 
 
 async def _hash(member: RpcClient, at: int) -> tuple[int | str | None, ...]:
-    """The hash, the compaction and the revision that it speaks for, and the member's newest revision."""
+    """Return the hash, its compaction revision, its revision, and the member's latest revision."""
     found = await ask(member, "Maintenance/HashKV", rpc.HashKVRequest(revision=at))
     return found.hash, found.compact_revision, found.hash_revision, found.header.revision

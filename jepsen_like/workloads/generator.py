@@ -1,8 +1,8 @@
-"""What clients ask: every request that etcd's key-value API has, drawn with regard to what was seen before.
+"""Generate every kind of request in etcd's key-value API, based on what the client has observed.
 
-``DRAWS`` maps the kinds that profiles weigh to functions. Few hot keys make conflicts likely, others have odd
-names, and many small ones make ranges long. Values occur once, so that a lost, stale or doubled write is
-visible; some are empty, some long.
+``DRAWS`` maps each operation kind to its generator. A few hot keys make conflicts likely, some keys have
+unusual names, and many small keys make ranges long. Values are unique, so that lost, stale and duplicated
+writes are visible. Some values are empty or long.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ PREFIX_END: Final = "k0"
 _ODD: Final = (
     "", "\0", "a", "a\0", "a/", "a/b", "a0", "~", "\x7f", "é", "é/\u0800", "\U0010ffff", " %2F?#", "0" * 300,
 )  # fmt: skip
-_MANY: Final = 60  # small keys
+_MANY: Final = 60  # number of small keys
 _RELATIONS: Final = ("=", "=", "=", "!=", "<", ">")
 _with = msgspec.structs.replace
 
 
 class ClientView:
-    """What one client knows: the newest revision it heard of, and each key as last seen.
+    """One client's view of the store: the highest revision and the last state of each key that it has seen.
 
     Args:
-        name: begins each value that it writes.
-        hot: so many keys are used most of the time.
-        plain: always, and all values are short.
+        name: The prefix of every value that the client writes.
+        hot: The number of keys that most operations use.
+        plain: Use only the hot keys and short values.
     """
 
     def __init__(self, draw: random.Random, name: str, hot: int, *, plain: bool = False) -> None:
@@ -46,7 +46,7 @@ class ClientView:
         self.seen: dict[str, Kv] = {}
 
     def key(self) -> str:
-        """One to work on."""
+        """Return a random key."""
         chance = self.draw.random()
         if chance < 0.75 or self.plain:
             return self.draw.choice(self.hot)
@@ -55,7 +55,7 @@ class ClientView:
         return f"{PREFIX}m/{self.draw.randrange(_MANY):02}"
 
     def value(self) -> str:
-        """One that occurs once, but for the empty one."""
+        """Return a unique value, or occasionally the empty one."""
         self.serial += 1
         name, chance = f"{self.name}.{self.serial}", self.draw.random()
         if chance < 0.92 or self.plain:
@@ -65,7 +65,7 @@ class ClientView:
         return filled(name, int(100 * 10 ** (self.draw.random() * (3 if chance > 0.995 else 1.3))))
 
     def span(self) -> tuple[str, str]:
-        """A range's two ends: everything, the small keys, from a key on, or between any two."""
+        """Return the bounds of a range: all keys, the small keys, from a key on, or between two keys."""
         chance = self.draw.random()
         if chance < 0.4:
             return PREFIX, PREFIX_END
@@ -77,7 +77,7 @@ class ClientView:
         return first, last + ("\0" if self.draw.random() < 0.5 or first == last else "")
 
     def past(self) -> int:
-        """A revision to ask for: mostly one of the last, now and then an old one or one yet to come."""
+        """Return a revision to read at: usually a recent one, occasionally an old or future one."""
         if self.revision < 2:
             return 0
         chance = self.draw.random()
@@ -86,7 +86,7 @@ class ClientView:
         return self.draw.randrange(1, self.revision + (1 if chance < 0.97 else 1000))
 
     def learn(self, asked: Operation, answer: Response) -> None:
-        """Remember what an answer shows."""
+        """Update the view from a response."""
         self.revision = max(self.revision, answer.revision)
         if asked.at or (asked.view is not None and asked.view.keys_only):
             return
@@ -115,7 +115,7 @@ _Draw = Callable[[ClientView, Operation], Operation]
 def _put(memory: ClientView, asked: Operation) -> Operation:
     chance = memory.draw.random()
     asked = _with(asked, f="put", value=memory.value(), prev_kv=chance < 0.25)
-    if chance > 0.94 and asked.key in memory.seen:  # else it would mostly be refused
+    if chance > 0.94 and asked.key in memory.seen:  # the put would usually be rejected for other keys
         keep = memory.draw.choice(("value", "lease", "both"))
         return _with(asked, keep=keep, value=asked.value if keep == "lease" else "")
     return asked
@@ -162,7 +162,7 @@ def _delete(memory: ClientView, asked: Operation) -> Operation:
 
 
 def _cas(memory: ClientView, asked: Operation) -> Operation:
-    """Put if the key was not changed since this client saw it, else read it."""
+    """Put the key if it is unchanged since this client saw it, else read it."""
     known = memory.seen.get(asked.key)
     guard = Comparison(asked.key, "mod", "=", known.mod_revision if known else 0)
     txn = Txn((guard,), (Request("put", asked.key, memory.value()),), (Request("get", asked.key),))
@@ -170,7 +170,7 @@ def _cas(memory: ClientView, asked: Operation) -> Operation:
 
 
 def _drop(memory: ClientView, asked: Operation) -> Operation:
-    """Delete the key if it was not changed since this client saw it, else read it."""
+    """Delete the key if it is unchanged since this client saw it, else read it."""
     known = memory.seen.get(asked.key)
     if known is None:
         return _cas(memory, asked)
@@ -180,13 +180,13 @@ def _drop(memory: ClientView, asked: Operation) -> Operation:
 
 
 def _list(memory: ClientView, asked: Operation) -> Operation:
-    """All keys, or the first few."""
+    """Read all keys, or the first few."""
     view = View(limit=memory.draw.choice((0, 0, 2, 3)))
     return _with(asked, f="get", key=PREFIX, range_end=PREFIX_END, view=view)
 
 
 def _append(memory: ClientView, asked: Operation) -> Operation:
-    """Read, change and write back: a list that must never lose an element that was acknowledged."""
+    """Append to a list by read-modify-write. The list must never lose an acknowledged element."""
     known = memory.seen.get(asked.key)
     old = known.value.split()[-9:] if known and "*" not in known.value else []
     new = " ".join([*old, f"{memory.name}.{memory.serial}"])
@@ -197,7 +197,7 @@ def _append(memory: ClientView, asked: Operation) -> Operation:
 
 
 def _swap(memory: ClientView, asked: Operation) -> Operation:
-    """Several keys in one revision, guarded by a value: atomicity is visible to ranges and watches."""
+    """Change several keys in one revision, guarded by a value, so that ranges and watches test atomicity."""
     known, draw = memory.seen.get(asked.key), memory.draw
     other = memory.key()
     then = [Request("get", other), Request("put", asked.key, memory.value())]
@@ -213,8 +213,10 @@ def _swap(memory: ClientView, asked: Operation) -> Operation:
 
 
 def _txn(memory: ClientView, asked: Operation) -> Operation:
-    """Anything that a transaction can be, two levels deep. One that only reads may be stale if all its ranges
-    may: one without any is."""
+    """Generate an arbitrary transaction, up to 2 levels deep.
+
+    A read-only transaction is serializable if all of its ranges are, so an empty one always is.
+    """
     txn = _any_txn(memory, set(), 2)
     steps = (*txn.then, *txn.otherwise)
     stale = all(step.f == "get" for step in steps) and (not steps or memory.draw.random() < 0.3)
@@ -222,7 +224,7 @@ def _txn(memory: ClientView, asked: Operation) -> Operation:
 
 
 def _fill(memory: ClientView, asked: Operation) -> Operation:
-    """Many small keys at once, so that ranges have something to show."""
+    """Put many small keys in one transaction, so that ranges have results."""
     first = memory.draw.randrange(_MANY - 10)
     steps = tuple(
         Request("put", f"{PREFIX}m/{number:02}", memory.value())
@@ -240,7 +242,7 @@ def _any_txn(memory: ClientView, taken: set[str], depth: int) -> Txn:
 
 
 def _steps(memory: ClientView, taken: set[str], depth: int) -> Iterator[Request]:
-    """A few steps that write no key twice, which etcd refuses; ``taken`` is written already."""
+    """Yield a few steps that write no key twice, which etcd rejects. ``taken`` holds the written keys."""
     draw = memory.draw
     for _ in range(draw.choice((0, 1, 1, 2, 2, 3, 5))):
         key, chance = memory.key(), draw.random()
@@ -250,7 +252,7 @@ def _steps(memory: ClientView, taken: set[str], depth: int) -> Iterator[Request]
             yield Request("get", start, range_end=end, view=view)
         elif chance < 0.35 and depth > 1 and not taken:
             yield Request("txn", txn=_any_txn(memory, taken, depth - 1))
-            return  # what it writes depends on its comparisons
+            return  # the keys that it writes depend on its comparisons
         elif key not in taken:
             taken.add(key)
             prev_kv = draw.random() < 0.3
@@ -261,7 +263,7 @@ def _steps(memory: ClientView, taken: set[str], depth: int) -> Iterator[Request]
 
 
 def _guard(memory: ClientView) -> Comparison:
-    """A comparison that mostly holds when the client's knowledge is fresh."""
+    """Return a comparison that usually holds if the client's view is current."""
     draw, key = memory.draw, memory.key()
     known = memory.seen.get(key)
     target = draw.choice(("value", "version", "create", "mod", "lease"))

@@ -1,8 +1,8 @@
-"""Clients that read and write keys, several calls at a time each, with values that occur once.
+"""The key-value workload: clients issue concurrent reads and writes with unique values.
 
-A ``WorkloadSpec`` says how often each kind of call is made; the named ones in ``PROFILES`` are what campaigns
-choose from, and ``draws`` what a kind of call may ask. Some clients keep watches open beside their calls:
-what they are told is checked, and it is evidence for the calls whose answers were lost.
+A ``WorkloadSpec`` gives the weight of each operation kind. Campaigns choose from the specs in ``PROFILES``,
+and ``generator`` builds the requests. Some clients also keep watches open. Their events are checked and serve
+as evidence for operations whose responses were lost.
 """
 
 from __future__ import annotations
@@ -39,32 +39,33 @@ if TYPE_CHECKING:
 __all__ = ["PROFILES", "Workload", "WorkloadSpec", "is_limited"]
 
 CHECKPOINT_SECONDS: Final = 0.5
-_PAUSES: Final = 0.5  # after so many volleys; the others follow at once
-_REFUSED_SECONDS: Final = 0.1  # before somebody who got no answer asks again
+_PAUSES: Final = 0.5  # fraction of bursts that are followed by a pause
+_REFUSED_SECONDS: Final = 0.1  # backoff after a failed operation
 
 
 class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """How clients behave. ``weights`` are relative; ``pause_ms`` is the longest pause between two calls.
+    """The behavior of a workload's clients.
 
-    ``volleys``: so many calls at once, each time one of these numbers.
+    ``weights`` are relative. ``pause_ms`` is the maximum pause between two operations. Each burst of
+    concurrent operations has a size chosen from ``volleys``.
     """
 
     weights: Mapping[str, int]
     volleys: tuple[int, ...] = (1, 1, 3, 8, 24)
     keys: int = 4
-    plain: bool = False  # see ``draws.Memory``
+    plain: bool = False  # see ``generator.ClientView``
     pause_ms: int = 60
-    watchers: int = 2  # so many clients also watch
-    upkeep: bool = False  # one client compacts and compares hashes, too
-    gateway: bool = False  # one client calls through the JSON gateway, and one watches through it
+    watchers: int = 2  # number of clients that also watch
+    upkeep: bool = False  # one client also compacts and compares hashes
+    gateway: bool = False  # one client sends requests through the JSON gateway, and one watches through it
     request_seconds: float = 5.0
-    leases: bool = False  # hold leases instead of making the calls
-    machine: bool = False  # call a state machine of users instead
-    v2: bool = False  # speak API 2 instead
-    limited: bool = False  # for servers that have no more than Kubernetes needs; never drawn
-    ttls: tuple[int, int] = (2, 4)  # of leases, seconds: from, below
+    leases: bool = False  # run the lease workload instead
+    machine: bool = False  # call a user state machine instead
+    v2: bool = False  # use the v2 API instead
+    limited: bool = False  # only the API subset that Kubernetes needs; never chosen at random
+    ttls: tuple[int, int] = (2, 4)  # lease TTL in seconds, half-open range
     options: Mapping[str, Any] = {}  # fields of ``MemberConfig``
-    scenarios: tuple[str, ...] = ()  # of ``scenarios.SCENARIOS``, that show most of it
+    scenarios: tuple[str, ...] = ()  # the ``scenarios.SCENARIOS`` that exercise it best
 
 
 PROFILES: Final[Mapping[str, WorkloadSpec]] = MappingProxyType(
@@ -112,18 +113,18 @@ PROFILES: Final[Mapping[str, WorkloadSpec]] = MappingProxyType(
 
 
 def is_limited(profile: str) -> bool:
-    """The profile asks for no more than Kubernetes does."""
+    """Return whether the workload uses only the API subset that Kubernetes needs."""
     return profile in PROFILES and PROFILES[profile].limited
 
 
 class Workload:
-    """One run's clients and their record; what ``sim.run`` calls an experiment.
+    """The clients and the history of one run; an experiment in the terms of ``sim.run``.
 
     Args:
-        seed: goes into the history's header; the clients draw from their own worlds.
-        profile: how they behave.
-        fast_clocks: see ``history.Header``.
-        features: see ``workloads.features``.
+        seed: Recorded in the history's header. Clients take their randomness from their own worlds.
+        profile: The clients' behavior.
+        fast_clocks: See ``history.Header``.
+        features: See ``workloads.features``.
     """
 
     def __init__(
@@ -138,25 +139,25 @@ class Workload:
 
     @property
     def options(self) -> Mapping[str, Any]:
-        """Fields of ``MemberConfig`` that every member needs for it."""
+        """The ``MemberConfig`` fields that the workload needs on every member."""
         return options_for(self.recorder.header.features, self.profile.options)
 
     @property
     def upgrade(self) -> Mapping[str, Any]:
-        """Fields that members have otherwise after a rolling restart."""
+        """The ``MemberConfig`` fields that change in a rolling restart."""
         return upgrade_for(self.recorder.header.features, self.options)
 
     @property
     def operations(self) -> int:
-        """How many operations were asked so far."""
+        """The number of operations invoked so far."""
         return self.recorder.asked
 
     def history(self) -> History:
-        """What was recorded."""
+        """Return the recorded history."""
         return self.recorder.history()
 
     async def client(self, setting: ClientContext) -> None:
-        """Be one client until ``setting.stop``, and finish the call that is open then."""
+        """Run one client until ``setting.stop``, and finish its in-flight operation."""
         self.recorder.tries_again = setting.tries_again
         async with trio.open_nursery() as nursery:
             nursery.start_soon(receive_features, self.recorder.header.features, self.recorder, setting)
@@ -189,12 +190,12 @@ class Workload:
             beside.cancel_scope.cancel()
 
     def _listener(self, setting: ClientContext) -> RpcClient:
-        """Who watches."""
+        """Return the client to use for watches."""
         client = setting.client(login=USER)
         return GatewayClient(client, USER) if self.profile.gateway and setting.number == 1 else client
 
     async def _work(self, setting: ClientContext, client: RpcClient) -> None:
-        """The profile's own calls, until ``setting.stop``."""
+        """Run the workload's operations until ``setting.stop``."""
         if self.profile.machine:
             await use_registers(self.recorder, setting, client, self.profile.pause_ms)
         elif self.profile.leases:
@@ -211,7 +212,7 @@ class Workload:
 
 
 class _Caller:
-    """One process: draws calls, makes them, remembers what it saw, and pauses now and then."""
+    """One process: generates and executes operations, tracks what it observed, and pauses occasionally."""
 
     def __init__(self, workload: Workload, setting: ClientContext, client: RpcClient) -> None:
         self.recorder, self.setting, self.client = workload.recorder, setting, client
@@ -222,7 +223,7 @@ class _Caller:
         self.weights = list(self.profile.weights.values())
 
     async def run(self) -> None:
-        """Volleys of calls, each of them after the answers to the last."""
+        """Issue bursts of concurrent operations, each after the previous burst has completed."""
         setting, draw = self.setting, self.draw
         while not setting.stop.is_set():
             async with trio.open_nursery() as nursery:

@@ -1,7 +1,7 @@
-"""Clients that hold leases: a key hangs on each, which must live as long as the lease and not much longer.
+"""The lease workload: each lease has a key that must live as long as the lease, and not much longer.
 
-Each client grants a lease, puts a key of its own under it, keeps it alive for a while, then revokes it or
-lets it go. After healing everybody lets go, waits, and looks: what is still there lived too long.
+Each client grants a lease, attaches a unique key, renews the lease for a while, and then revokes it or lets
+it expire. After healing, all clients stop renewing, wait, and read. Any remaining key has outlived its lease.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
 __all__ = ["LINGER_SECONDS", "hold_leases"]
 
-#: How long clients wait after letting go before they look.
+#: How long clients wait between their last renewal and the final read.
 LINGER_SECONDS: Final = 6.5
-#: How often a lease is renewed before its holder lets it go: most are to end while something is broken.
+#: Choices for the number of renewals. They are low, so that most leases expire during a fault.
 _RENEWALS: Final = (0, 0, 0, 1, 2, 4, 8)
 
 
@@ -36,10 +36,10 @@ async def hold_leases(
     prefix_end: str,
     ttls: tuple[int, int],
 ) -> None:
-    """Be one client until ``setting.stop``, and look once more afterwards.
+    """Run one client until ``setting.stop``, then do a final read.
 
     Args:
-        ttls: seconds; a lease's time to live is drawn from the first on, below the second.
+        ttls: Half-open range of lease TTLs in seconds.
     """
     holder = _Holder(recorder, setting, client, prefix, ttls)
     while not setting.stop.is_set():
@@ -68,7 +68,7 @@ class _Holder:
         await self.setting.world.clock.sleep(self.draw.randrange(1, most_ms) / 1000)
 
     async def one_lease(self) -> None:
-        """The life of one lease, from its grant to where this client loses interest."""
+        """Grant a lease, attach a key, renew it a few times, and revoke or abandon it."""
         number, now = self.setting.number, self.setting.now
         self.serial += 1
         asked = Operation(number, "grant", 0, value=self.draw.randrange(*self.ttls))
@@ -76,7 +76,7 @@ class _Holder:
         if not isinstance(granted, tuple) or not isinstance(granted[0], int):
             return
         lease = granted[0]
-        # It may expire from now on, whoever does or does not do anything.
+        # From now on, the lease may expire at any time. Record that as an indeterminate revoke.
         self.recorder.note(Operation(number, "revoke", self.recorder.time(now()), lease=lease))
         key = f"{self.prefix}{number}.{self.serial}"
         put = Operation(number, "put", 0, key=key, value=f"{number}.{self.serial}", lease=lease)

@@ -1,4 +1,4 @@
-"""The way out of a full database, as etcd documents it: compact, defragment every member, disarm."""
+"""Recover from an exceeded quota as etcd documents it: compact, defragment every member, disarm the alarm."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["make_room"]
 
 
 async def make_room(setting: ClientContext, recorder: Recorder) -> None:
-    """Try once; what fails is tried again by whoever is refused next."""
+    """Attempt the recovery once. If it fails, the next client that gets the error retries it."""
     async with setting.client(request_timeout=2.0, login=LOGIN) as client:
         try:
             found = await logged_in(client, lambda: client.get(b"\0", limit=1))
@@ -28,7 +28,7 @@ async def make_room(setting: ClientContext, recorder: Recorder) -> None:
                 recorder.compacting([(setting.now(), revision)])
                 await logged_in(client, lambda: client.compact(revision, physical=True))
         except TercetError:
-            pass  # somebody else compacted, perhaps
+            pass  # another client may have compacted already
         for url in setting.endpoints:
             one = open_client(setting.world, (url,), request_timeout=2.0, login=LOGIN)
             async with one as member:

@@ -1,8 +1,8 @@
-"""Recording what clients ask and are told, on one observer's clock.
+"""Record the clients' requests and responses on one observer's clock.
 
-The clock is the observer's, not a client's: in a simulation the true virtual time, whatever the members'
-clocks say. Times are made unique by adding a nanosecond where two would be equal, in the order in which
-things happened, so a history never has ties. What is still open at the end has an unknown outcome.
+In a simulation, that clock is the true virtual time, regardless of the members' clocks. Equal times are
+separated by 1 ns in the order of events, so a history has no ties. Operations that are still in flight at the
+end are indeterminate.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from ..history.format import Header, History, Operation, Response, Result, Watch
 
 __all__ = ["Recorder", "WatchRecord"]
 
-#: How often a client that insists does the same, while its outcome stays unknown.
+#: Maximum number of attempts by a client that retries indeterminate operations.
 REPEATS_MAX: Final = 5
 
 
 def _never() -> bool:
-    """Stand in for ``tries_again``."""
+    """The default for ``tries_again``."""
     return False
 
 
 class Recorder:
-    """Collects one run's history.
+    """Collects the history of one run.
 
     Args:
-        header: the first line of the file.
+        header: The history's header.
     """
 
     def __init__(self, header: Header) -> None:
         self.header = header
         self.asked = 0
-        self.last_error = ""  # of the call that ended last, "" after an answer
-        self.shared: dict[str, Any] = {}  # what clients that belong together know of each other
-        self.newest = 0  # the highest revision that anybody was told
-        self.oldest = 1  # what the last compaction left, if it was done
-        #: Asked after each unknown outcome: whether the same is to be done again, as an operation of its own.
+        self.last_error = ""  # error of the last finished operation; "" after a success
+        self.shared: dict[str, Any] = {}  # state shared between cooperating clients
+        self.newest = 0  # the highest revision in any response
+        self.oldest = 1  # the revision of the last successful compaction
+        #: Called after each indeterminate outcome to decide whether to retry, as a new operation.
         self.tries_again: Callable[[], bool] = _never
         self._done: list[Operation] = []
         self._open: dict[int, Operation] = {}
@@ -49,17 +49,17 @@ class Recorder:
         self._last = 0
 
     def time(self, now: int) -> int:
-        """A time that nobody has yet, at or just after ``now`` (ns)."""
+        """Return an unused timestamp at or just after ``now`` (ns)."""
         self._last = max(now, self._last + 1)
         return self._last
 
     async def call(
         self, asked: Operation, action: Callable[[], Awaitable[Result]], now: Callable[[], int]
     ) -> Result | None:
-        """Record one operation; its answer, or None when it has none.
+        """Execute and record an operation. Return its result, or None if it has none.
 
-        Rejected counts as fail, an unknown outcome as info; anything else leaves the operation open. While
-        ``tries_again`` says so, what has an unknown outcome is done again, a few times at most.
+        ``Rejected`` is recorded as fail and ``OutcomeUnknown`` as info. Any other exception leaves the
+        operation open. An indeterminate operation is retried a few times while ``tries_again`` returns true.
         """
         for _ in range(REPEATS_MAX):
             result, is_known = await self.once(asked, action, now)
@@ -70,7 +70,7 @@ class Recorder:
     async def once(
         self, asked: Operation, action: Callable[[], Awaitable[Result]], now: Callable[[], int]
     ) -> tuple[Result | None, bool]:
-        """Record one operation that is never done again; its answer, and whether the outcome is known."""
+        """Execute and record an operation without retries. Return its result and whether it is definite."""
         self.asked += 1
         number = self.asked
         operation = msgspec.structs.replace(asked, invoke=self.time(now()))
@@ -95,39 +95,39 @@ class Recorder:
         self._done.append(msgspec.structs.replace(self._open.pop(number), **known))
 
     def complain(self, asked: Operation, now: int, text: str) -> None:
-        """The open call of that process was answered, and the answer is wrong."""
+        """Complete the process's open operation and mark its result as an anomaly."""
         number = next(n for n, one in self._open.items() if (one.process, one.f) == (asked.process, asked.f))
         self._close(number, outcome="ok", returned=self.time(now), error=text)
 
     def healed(self, now: int) -> None:
-        """From now on nothing is broken; the latest call counts."""
+        """Record the time at which all faults healed. The last call wins."""
         self.header = msgspec.structs.replace(self.header, healed=now)
 
     def compacting(self, asked: Iterable[tuple[int, int]]) -> None:
-        """Compactions that are no operations were asked for at these times (ns), of these revisions."""
+        """Record (time in ns, revision) of compactions that are not operations of the history."""
         both = sorted((*self.header.compactions, *asked))
         self.header = msgspec.structs.replace(self.header, compactions=tuple(both))
 
     def led(self, offices: Iterable[int], handover_seconds: float) -> None:
-        """Leaders took office at these times (ns); see ``history.Header``."""
+        """Record the times (ns) at which new leaders took over. See ``history.Header``."""
         self.header = msgspec.structs.replace(
             self.header, offices=tuple(offices), handover_seconds=handover_seconds
         )
 
     def note(self, operation: Operation) -> None:
-        """Add an operation that nobody waits for, such as the expiry that every lease may come to."""
+        """Add an operation that no client waits for, such as the possible expiry of a lease."""
         self._done.append(operation)
 
     def watch(self, watch: Watch) -> WatchRecord:
-        """Begin to record one watch stream."""
+        """Start recording a watch stream."""
         record = WatchRecord(watch)
         self._watches.append(record)
         return record
 
     def history(self) -> History:
-        """Everything so far; open operations are info, and their error says that nobody heard the answer."""
+        """Return the history so far. Open operations have the outcome info."""
         unheard = (
-            msgspec.structs.replace(operation, error="nobody heard the answer")
+            msgspec.structs.replace(operation, error="no response received")
             for operation in self._open.values()
         )
         return History(
@@ -138,24 +138,24 @@ class Recorder:
 
 
 class WatchRecord:
-    """One stream while it runs."""
+    """The recording of a running watch stream."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
         self._batches: list[WatchBatch] = []
 
     def add(self, batch: WatchBatch) -> None:
-        """One response with events, or a progress notification."""
+        """Add a response with events, or a progress notification."""
         self._batches.append(batch)
 
     def compacted(self, revision: int) -> None:
-        """The server ended the watch because its start is gone."""
+        """Record that the server canceled the watch because its start revision was compacted."""
         self._watch = msgspec.structs.replace(self._watch, compact_revision=revision)
 
     def owes(self, revision: int) -> None:
-        """It had time to tell of that revision, and did not."""
+        """Record that the watch failed to deliver this revision in time."""
         self._watch = msgspec.structs.replace(self._watch, owed=revision)
 
     def finished(self) -> Watch:
-        """The stream as a value."""
+        """Return the stream as an immutable ``Watch``."""
         return msgspec.structs.replace(self._watch, batches=tuple(self._batches))

@@ -1,7 +1,7 @@
-"""Clients of a state machine of users: registers that are read, written, and compared and set.
+"""A workload for a user state machine: registers with read, write and compare-and-set.
 
-The same members, faults and recorder as for keys; what is checked is that calls are linearizable, although
-each member runs the code for itself, was killed in between, or got the state as a snapshot.
+It uses the same members, faults and recorder as the key-value workload. It checks that calls are linearizable
+although each member runs the code independently, may crash, and may restore its state from a snapshot.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ _NAMES = ("x", "y")
 
 
 class Registers(StateMachine):
-    """Numbers by name, and how often each was set."""
+    """Integer registers by name, with a write count for each."""
 
     values: dict[str, int]
     sets: dict[str, int]
 
     @command
     def write(self, name: str, value: int) -> None:
-        """Set a register; it is the last one then."""
+        """Set a register and move it to the end of the dict."""
         self.values.pop(name, None)
         self.values[name] = value
         self.sets[name] = self.sets.get(name, 0) + 1
 
     @command
     def cas(self, name: str, expected: int | None, value: int) -> bool:
-        """Set a register if it holds what is expected; whether it did."""
+        """Set a register if it holds the expected value. Return whether it did."""
         if self.values.get(name) != expected:
             return False
         self.write(name, value)
@@ -48,18 +48,18 @@ class Registers(StateMachine):
 
     @query
     def read(self, name: str) -> int | None:
-        """What a register holds; None when nobody has set it."""
+        """Return a register's value, or None if it was never set."""
         return self.values.get(name)
 
 
 async def use_registers(recorder: Recorder, setting: ClientContext, client: RpcClient, pause_ms: int) -> None:
-    """Be one client until ``setting.stop``."""
+    """Run one client until ``setting.stop``."""
     draw = setting.world.rng.stream("registers")
     seen: dict[str, Any] = {}
     serial = setting.number
     while not setting.stop.is_set():
         name, kind = draw.choice(_NAMES), draw.choice(("read", "read", "write", "cas", "cas"))
-        serial += setting.count  # a value occurs once
+        serial += setting.count  # keeps values unique
         value = {"read": None, "write": serial, "cas": (seen.get(name), serial)}[kind]
         asked = Operation(setting.number, kind, 0, key=name, value=value)
         call = partial(logged_in, client, partial(_perform, client, asked))

@@ -1,10 +1,9 @@
-"""Workloads from a file of the user's: what a client does, and what must be true in the end.
+"""User workloads: a Python file that defines the clients' behavior and the final check.
 
-The file has two async functions, ``client(db, chance)`` and ``check(db)``, and perhaps ``setup(db)``, a tuple
-``machines``, ``judge(calls)``, which checks all that was recorded, and ``faults(chance, members)``, for what
-is to happen beside the faults that are drawn. It is loaded anew for every run, so that nothing passes from
-one to the next. An error that is none of the cluster's (``TercetError``) is what the file complains about: it
-is kept with the call.
+The file must define two async functions, ``client(db, chance)`` and ``check(db)``. It may also define
+``setup(db)``, a tuple ``machines``, ``judge(calls)`` to check the recorded operations, and ``faults(chance,
+members)`` to add faults to the generated ones. The file is reloaded for every run, so runs share no state.
+Any exception other than a ``TercetError`` is recorded with its operation as an anomaly.
 """
 
 from __future__ import annotations
@@ -39,16 +38,16 @@ _RETRY_SECONDS = 0.2
 
 
 def load_workload(file: str) -> ModuleType:
-    """Load a workload's file.
+    """Load a workload file.
 
     Raises:
-        ValueError: it cannot be loaded, or lacks a function; the text says which.
+        ValueError: The file cannot be loaded or lacks a required function.
     """
     path = Path(file)
     name = f"tercet_workload_{path.stem}"
     spec = spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not path.is_file():
-        raise ValueError(f"there is no file {file!r} with a workload")
+        raise ValueError(f"workload file {file!r} does not exist")
     module = sys.modules[name] = module_from_spec(spec)
     try:
         spec.loader.exec_module(module)
@@ -61,13 +60,15 @@ def load_workload(file: str) -> ModuleType:
 
 
 def own_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
-    """What the file wants to happen in a run of that seed; nothing when it has no ``faults``."""
+    """Return the file's faults for this seed, or () if it defines no ``faults``."""
     make = getattr(load_workload(file), "faults", None)
     return () if make is None else tuple(sorted(make(stream(seed, "schedule/own"), members)))
 
 
 class UserWorkload:
-    """One run's clients of a file, and their record; what ``sim.run`` calls an experiment."""
+    """The clients and the history of one run of a user workload; an experiment in the terms of
+    ``sim.run``.
+    """
 
     def __init__(self, seed: int, file: str, pause_ms: int) -> None:
         self.module = load_workload(file)
@@ -78,22 +79,22 @@ class UserWorkload:
 
     @property
     def options(self) -> dict[str, Any]:
-        """Fields of ``MemberConfig``: the state machines that the file brings."""
+        """The ``MemberConfig`` fields that register the file's state machines."""
         machines = getattr(self.module, "machines", ())
         return {"machines": tuple(map(definition_of, machines))} if machines else {}
 
     @property
     def upgrade(self) -> dict[str, Any]:
-        """Nothing: the file has one version of each."""
+        """Always empty: the file has one version of each state machine."""
         return {}
 
     @property
     def operations(self) -> int:
-        """How many calls of ``client`` began so far."""
+        """The number of ``client`` calls started so far."""
         return self.recorder.asked
 
     def history(self) -> History:
-        """What was recorded, and what the file's own checker says of it."""
+        """Return the recorded history, including the result of the file's own checker."""
         found = self.recorder.history()
         judge = getattr(self.module, "judge", None)
         if judge is None:
@@ -106,7 +107,9 @@ class UserWorkload:
         return self.recorder.history()
 
     async def client(self, setting: ClientContext) -> None:
-        """Be one client until ``setting.stop``. The first one prepares, the last one checks what is left."""
+        """Run one client until ``setting.stop``. Client 0 runs the setup; the last to finish runs the
+        check.
+        """
         draw = setting.world.rng.stream("own")
         async with Client(setting.client()) as db:
             if setting.number == 0:
@@ -120,7 +123,7 @@ class UserWorkload:
                 await self._call("check", partial(self.module.check, db), setting)
 
     async def _prepare(self, db: Client, setting: ClientContext) -> None:
-        """Call ``setup`` until it succeeds: faults may have begun."""
+        """Retry ``setup`` until it succeeds, because faults may already be active."""
         while hasattr(self.module, "setup"):
             try:
                 await self.module.setup(db)
@@ -138,11 +141,11 @@ class UserWorkload:
 
         try:
             await self.recorder.call(asked, act, setting.now)
-        except Exception as error:  # an assertion of the file, or a mistake in it: both are what it found
+        except Exception as error:  # a failed assertion or a bug in the file; both count as anomalies
             self.recorder.complain(asked, setting.now(), self._complaint(error))
 
     def _complaint(self, error: Exception) -> str:
-        """The error with the line of the file that raised it."""
+        """Format the error with the line of the workload file that raised it."""
         name = Path(self._file).name
         frames = [one for one in traceback.extract_tb(error.__traceback__) if Path(one.filename).name == name]
         place = f" at {name}:{frames[-1].lineno}: {frames[-1].line}" if frames else ""

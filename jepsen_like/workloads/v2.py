@@ -1,8 +1,8 @@
-"""Clients of API 2: they write, compare, read and wait over HTTP, each time at another member.
+"""The v2 API workload: clients write, compare-and-swap, read and watch over HTTP, on random members.
 
-A history holds what they were told: indexes as revisions, keys with the index of their making and of their
-last change. Keys below ``/k`` stay; those below ``/t`` run out, are renewed now and then, and are looked for
-when everything is healed and their time is over.
+The history stores indexes as revisions, and each key with its created and modified index. Keys under ``/k``
+are permanent. Keys under ``/t`` have TTLs and are occasionally refreshed. They are read again after all
+faults have healed and all TTLs have passed.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ __all__ = ["LINGER_SECONDS", "TIMED", "use_v2"]
 
 KEPT: Final = "/k"
 TIMED: Final = "/t"
-#: How long clients wait in the end before they look for what should be gone: the longest TTL, and room.
+#: How long clients wait before the final reads: the longest TTL plus a margin.
 LINGER_SECONDS: Final = 8.0
 _TTLS: Final = (1, 2, 3)
-_LOOKED_AT: Final = 20  # keys, by each client in the end
+_LOOKED_AT: Final = 20  # keys that each client reads at the end
 _CALL_SECONDS: Final = 2.0
 _METHODS: Final = {"get": "GET", "delete": "DELETE"}
 _with = msgspec.structs.replace
@@ -40,7 +40,7 @@ _KINDS: Final = {"put": 35, "get": 30, "cas": 15, "delete": 5, "timed": 10, "ref
 async def use_v2(
     recorder: Recorder, setting: ClientContext, *, keys: int, pause_ms: int, watches: bool
 ) -> None:
-    """Be one client until ``setting.stop``, and look once more when all TTLs are over."""
+    """Run one client until ``setting.stop``, then do the final reads after all TTLs have passed."""
     caller = _Caller(recorder, setting, keys)
     async with trio.open_nursery() as nursery:
         if watches:
@@ -60,14 +60,14 @@ def _client(setting: ClientContext, member: str) -> V2Client:
 
 
 class _Caller:
-    """One process: one call at a time, each on a connection of its own."""
+    """One process. It runs one operation at a time, each on a new connection."""
 
     def __init__(self, recorder: Recorder, setting: ClientContext, keys: int) -> None:
         self.recorder, self.setting = recorder, setting
         self.draw = setting.world.rng.stream("calls")
         self.keys = [f"{KEPT}/{number}" for number in range(keys)]
-        self.timed: list[str] = []  # keys of this client that run out
-        self.seen: dict[str, int] = {}  # the last change of a key that this client knows of
+        self.timed: list[str] = []  # this client's keys with TTLs
+        self.seen: dict[str, int] = {}  # the last modified index that this client saw, per key
         self.serial = 0
 
     async def one_call(self) -> None:
@@ -88,7 +88,9 @@ class _Caller:
             await self.call(_with(asked, at=self.seen.get(key, 0) if kind == "cas" else 0))
 
     async def call(self, asked: Operation) -> None:
-        """Make a call at any member. ``lease``: the TTL; ``at``: the index that a cas expects."""
+        """Run an operation on a random member. ``lease`` is the TTL; ``at`` is the index that a cas
+        expects.
+        """
         if asked.f in ("put", "cas"):
             self.serial += 1
             asked = _with(asked, value=f"{self.setting.number}.{self.serial}")
@@ -104,7 +106,7 @@ class _Caller:
             with self.setting.world.clock.timeout(_CALL_SECONDS):
                 reply = await client.ask(_METHODS.get(asked.f, "PUT"), asked.key, **_fields(asked))
         if reply is None or reply.status >= 500:
-            raise OutcomeUnknown("no answer in time" if reply is None else str(reply.body))
+            raise OutcomeUnknown("request timed out" if reply is None else str(reply.body))
         if asked.f == "get" and reply.status == 404:
             return Response(reply.index)
         if reply.status >= 400:
@@ -132,15 +134,15 @@ def _kv(node: dict[str, Any]) -> Kv:
 
 
 class _Follower:
-    """Waits for changes one after the other, or for many in one answer, from where it was on."""
+    """A v2 watcher. It long-polls or streams, and resumes after the last event."""
 
     def __init__(self, recorder: Recorder, setting: ClientContext) -> None:
         self.recorder, self.setting = recorder, setting
         self.draw = setting.world.rng.stream("watch")
-        self.next = 0  # the index to go on from; 0: from now on
+        self.next = 0  # the index to resume at; 0: the current index
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Watch until canceled."""
         clock = self.setting.world.clock
         while True:
             async with _client(self.setting, self.draw.choice(self.setting.endpoints)) as client:
@@ -158,7 +160,7 @@ class _Follower:
         await client.begin("GET", KEPT, **fields)
         record = None
         while (reply := await client.next()) is not None:
-            if reply.status != 200:  # the past is gone
+            if reply.status != 200:  # the requested index is no longer in the event history
                 self.next = 0
                 return
             if record is None:

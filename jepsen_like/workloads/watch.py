@@ -1,15 +1,15 @@
-"""Watches that record every stream as the server sent it, with nothing repaired on the client's side.
+"""Watch clients that record every stream exactly as the server sent it.
 
-The client library's watch hides what a reconnect repeats. Here each watch of each stream is a record of its
-own: asked from a revision, told these batches. Streams have one watch or several, on all keys or a few, from
-the past, the present, the edge of what is compacted or the future, with filters, in fragments; readers are
-slow now and then, and watches are cancelled. When a stream breaks, or on purpose, the next one starts where
-the last left off, or further back, on another member. Some are the library's own watch, recorded as one over
-all its reconnects.
+The client library's watch hides events that a reconnect repeats, so this module records each watch of each
+stream separately. A stream has one or several watches. They cover all keys or a few, start at an old,
+current, just-compacted or future revision, and may use filters and fragments. Readers are sometimes slow, and
+watches are sometimes canceled. When a stream breaks or is abandoned, the next one resumes on another member,
+at the same or an earlier revision. Some watches use the client library and are recorded as one watch across
+reconnects.
 
-One client is a *scribe*: it watches everything from the first revision on and never leaves of its own accord,
-so that mostly no revision is without evidence. When all is healed every follower has to hear of the newest
-revision: what stays silent is reported (``Watch.owed``).
+One client is the *scribe*: it watches all keys from the first revision and never abandons a working stream,
+so nearly every revision has evidence. After all faults have healed, every watch client must receive the
+latest revision. A watch that does not is reported (``Watch.owed``).
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ if TYPE_CHECKING:
 __all__ = ["WatchClient"]
 
 _PATH: Final = "/etcdserverpb.Watch/Watch"
-_LIBRARY: Final = 0.2  # so many watches are the client library's, over its reconnects
-_PATIENCE: Final = (2, 12)  # seconds that a stream is listened to
+_LIBRARY: Final = 0.2  # fraction of watches that use the client library
+_PATIENCE: Final = (2, 12)  # lifetime of a stream in seconds
 _FOR_EVER: Final = 1000
 _SILENCE_SECONDS: Final = 3.0
-_LAST_SECONDS: Final = 8.0  # for the newest revision to arrive when nothing is broken any more
+_LAST_SECONDS: Final = 8.0  # for the latest revision to arrive after healing
 _CANCEL_MS: Final = 2000
 
 
 class WatchClient:
-    """Watches a range, stream after stream.
+    """Watches a range through a series of streams.
 
     Args:
-        scribe: see above.
+        scribe: See the module docstring.
     """
 
     def __init__(
@@ -65,15 +65,15 @@ class WatchClient:
         self.draw: random.Random = setting.world.rng.stream("watch")
         self.key, self.range_end = span
         self.scribe = scribe
-        self.limited = False  # the server may know no other watches than those of client libraries
-        self.next = 1 if scribe else 0  # 0: nothing heard yet
-        self.last: WatchRecord | None = None  # of the newest stream's first watch
-        self._due = 0  # the revision to hear of before the end; 0: there is no end yet
+        self.limited = False  # use only the client library's watches; the server may support no others
+        self.next = 1 if scribe else 0  # 0: nothing received yet
+        self.last: WatchRecord | None = None  # the first watch of the latest stream
+        self._due = 0  # the revision that must arrive before the end; 0: not finishing yet
         self._heard = trio.Event()
-        self._leave = trio.CancelScope()  # of the present stream
+        self._leave = trio.CancelScope()  # cancels the current stream
 
     async def follow(self) -> None:
-        """Watch until cancelled."""
+        """Watch until canceled."""
         draw = self.draw
         while True:
             patience = _FOR_EVER if self.scribe or self._due else draw.randrange(*_PATIENCE)
@@ -89,8 +89,7 @@ class WatchClient:
             await self.setting.world.clock.sleep(draw.randrange(1, 300) / 1000)
 
     async def finish(self, revision: int) -> None:
-        """Begin once more, on a connection that nothing has broken, and wait until that revision was heard
-        of; when it is not, the newest watch is reported as silent."""
+        """Reconnect and wait for ``revision``. If it does not arrive, report the latest watch as stalled."""
         self._due = revision
         self._go_on()  # a watch that resumes after the newest revision receives nothing, not even progress
         self._leave.cancel()
@@ -104,15 +103,15 @@ class WatchClient:
             self._heard.set()
 
     async def _sign_in(self, reason: str) -> None:
-        """Get a token, or do without, when it was for want of a good one that a watch was refused."""
+        """Renew the token if the watch was rejected for lack of a valid one."""
         if any(text in reason for text in ("user name", "permission denied", "token")):
             with suppress(TercetError):
                 await self.client.renew_token()
 
-    # -- as the server sends it -------------------------------------------------------------------
+    # -- raw streams ------------------------------------------------------------------------------
 
     async def _stream(self) -> None:
-        """One stream until it ends."""
+        """Run one stream until it ends."""
         connection = await self.client.connection()
         call = connection.start(_PATH, self.client.metadata)
         try:
@@ -136,7 +135,7 @@ class WatchClient:
             call.cancel()
 
     def _request(self, number: int) -> rpc.WatchCreateRequest:
-        """The stream's first watch goes on where the last one ended; the others are of any kind."""
+        """Build a create request. Watch 1 resumes the previous stream; the others are random."""
         draw = self.draw
         key, end = (self.key, self.range_end) if number == 1 else self._span()
         filters = [draw.choice((rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE))]
@@ -163,7 +162,7 @@ class WatchClient:
         return max(self.next - self.draw.randrange(200), 2)
 
     def _start(self) -> int:
-        """Draw a start revision: now, the past, the compaction boundary, or the future.
+        """Pick a start revision: the current one, an old one, the compaction boundary, or a future one.
 
         The final stream has no future watch, which would suppress requested progress for the whole stream.
         """
@@ -178,7 +177,7 @@ class WatchClient:
         while True:
             await self.setting.world.clock.sleep(min(pause, 300 if self._due else pause) / 1000)
             pause = self.draw.randrange(50, 1000)
-            with suppress(TercetError):  # the stream has ended, as its listener will learn
+            with suppress(TercetError):  # the stream has ended; its receiver handles that
                 call.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
 
     async def _cancel(self, call: Call, number: int) -> None:
@@ -188,7 +187,7 @@ class WatchClient:
             call.send(rpc.WatchRequest(cancel_request=cancel).SerializeToString())
 
     async def _listen(self, call: Call, wanted: dict[int, rpc.WatchCreateRequest], asked: int) -> None:
-        """Record what comes until the stream ends, or its first watch."""
+        """Record responses until the stream or its first watch ends."""
         records: dict[int, WatchRecord] = {}
         fragments: dict[int, list[Event]] = {}
         slow = not self.scribe and self.draw.random() < 0.15
@@ -196,7 +195,7 @@ class WatchClient:
             message = rpc.WatchResponse.FromString(data)
             number = message.watch_id
             if message.created:
-                if message.canceled:  # refused, under no number
+                if message.canceled:  # rejected; the response has no watch ID
                     await self._sign_in(message.cancel_reason)
                     return
                 self._created(message, wanted[number], asked, records)
@@ -217,15 +216,19 @@ class WatchClient:
                 if not message.fragment:
                     self._note(records[number], message.header.revision, parts, own=number == 1)
                     del fragments[number]
-            elif number < 0:  # progress of all the stream's watches
+            elif number < 0:  # progress notification for all watches of the stream
                 for other, record in records.items() if len(records) == len(wanted) else ():
                     self._note(record, message.header.revision, [], own=other == 1)
             if slow and not self._due:
                 await self.setting.world.clock.sleep(self.draw.randrange(100) / 1000)
 
     async def _next_message(self, call: Call, *, begun: bool) -> bytes | None:
-        """None: the stream has ended. The scribe leaves a member that does not even tell progress; in the end
-        everybody leaves one that begins no watch: it was removed, perhaps, and cannot start any more."""
+        """Return the next message, or None if the stream has ended.
+
+        The scribe gives up on a member that does not even send progress. While finishing, every client gives
+        up on a member that creates no watch, because that member may have been removed and be unable to
+        start.
+        """
         if not self.scribe and (begun or not self._due):
             return await call.receive()
         data: bytes | None = None
@@ -255,10 +258,10 @@ class WatchClient:
             self.next = max(self.next, heard + 1)
             self._go_on()
 
-    # -- as the client library tells it -----------------------------------------------------------
+    # -- client library watches -------------------------------------------------------------------
 
     async def _library_watch(self) -> None:
-        """One watch of the client library, over all its reconnects: nothing may be missing or told twice."""
+        """Run one client library watch across reconnects. No event may be missing or duplicated."""
         start = self.next if self.scribe or self._due or self.draw.random() < 0.5 else 0
         asked = self.recorder.time(self.setting.now())
         watch = self.client.watch(

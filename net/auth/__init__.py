@@ -1,1 +1,1 @@
-"""Who may: the guard of a member, tokens, passwords."""
+"""Authentication and authorization on a member: the authenticator, tokens and passwords."""

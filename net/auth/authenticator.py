@@ -1,12 +1,12 @@
-"""The guard of one member: who makes a call, and whether they may.
+"""Authenticate and authorize the calls that one member receives.
 
-While authentication is off the guard does nothing but refuse tokens that are no good, as etcd 3.4 does, and
-hot paths ask ``concerns`` before they call it. While it is on, a call's token (or its client's certificate)
-is turned into an identity first; a read is checked in the same breath as it is made; a write is wrapped with
-the identity and checked again when its entry is applied, by every member alike (``core.auth``).
+While auth is disabled, the authenticator only rejects invalid tokens, as etcd 3.4 does; hot paths check
+``concerns`` first. While it is enabled, a call's token or client certificate is resolved to an identity. A
+read is authorized atomically with its execution. A write is wrapped with the identity, and every member
+authorizes it again when it applies the entry (``core.auth``).
 
-A member that has not yet applied the entry that gave a token out takes a read point first: after it, a token
-that is still unknown is none.
+If the member has not yet applied the entry that issued a token, it first waits for a read index. A token that
+is still unknown after that is invalid.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Check: TypeAlias = Callable[[AuthStore, Identity], "RpcError | None"]
 
 
 class Call(Protocol):
-    """The part of a unary call that the guard uses."""
+    """The part of a unary call that the authenticator uses."""
 
     @property
     def metadata(self) -> Mapping[str, str]: ...
@@ -47,7 +47,7 @@ class Call(Protocol):
 
 
 class GuardedMember(Protocol):
-    """The part of ``net.node.node.Node`` that the guard uses."""
+    """The part of ``net.node.node.Node`` that the authenticator uses."""
 
     machine: Machine
 
@@ -60,25 +60,27 @@ class GuardedMember(Protocol):
 
 
 class Credentials(dict[str, str]):
-    """Metadata together with the common name of the client's certificate, for calls made on its behalf."""
+    """A client's metadata and certificate common name, for calls made on its behalf."""
 
     client_common_name: str = ""
 
 
 def credentials(call: Any) -> Credentials:
-    """What a call shows of its client."""
+    """Return the credentials of a call."""
     found = Credentials(call.metadata)
     found.client_common_name = getattr(call, "client_common_name", "")
     return found
 
 
 def in_auths_words(error: RpcError) -> RpcError:
-    """The error as etcd's Maintenance service words it: unmapped, without a status of its own."""
+    """Convert an error to the form of etcd's Maintenance service: status UNKNOWN and the prefix ``auth:``."""
     return RpcRejected(Status.UNKNOWN, error.message.replace("etcdserver: ", "auth: ", 1))
 
 
 class Authenticator:
-    """Args: ``client_cert_auth``: a client's certificate names its user when there is no token."""
+    """One member's authenticator. With ``client_cert_auth``, the certificate identifies a caller without a
+    token.
+    """
 
     def __init__(
         self, member: GuardedMember, tokens: TokenProvider, clock: Clock, *, client_cert_auth: bool
@@ -90,37 +92,37 @@ class Authenticator:
 
     @property
     def on(self) -> bool:
-        """Requests are checked."""
+        """Whether auth is enabled."""
         return self._member.machine.auth.enabled
 
     def concerns(self, call: Any) -> bool:
-        """There is something to look at: authentication is on, or the call names a token."""
+        """Return whether the call needs a check: auth is enabled, or the call has a token."""
         metadata = call.metadata
         return self._member.machine.auth.enabled or "token" in metadata or "authorization" in metadata
 
     @property
     def stamp(self) -> int:
-        """Changes whenever a permission might have; 0 while authentication is off."""
+        """A value that changes whenever permissions may have changed; 0 while auth is disabled."""
         auth = self._member.machine.auth
         return auth.revision if auth.enabled else 0
 
     async def run(self) -> None:
-        """Forget tokens in time; until cancelled."""
+        """Remove expired tokens periodically until canceled."""
         while True:
             await self._clock.sleep(SWEEP_SECONDS)
             self._tokens.sweep()
 
-    # ---- who
+    # ---- authentication
 
     def identify(self, call: Call, then: Callable[[Identity], None]) -> None:
-        """Call ``then`` with who makes a call (``NOBODY``: not said), or fail the call.
+        """Call ``then`` with the caller's identity (``NOBODY`` if anonymous), or fail the call.
 
-        At once, unless the token is newer than what this member has applied.
+        This happens synchronously unless the token is newer than this member's applied index.
         """
         self._find(call, call.deadline, then, partial(_fail, call))
 
     async def identity(self, call: Any) -> Identity:
-        """As ``identify``, for tasks; raises ``RpcError``."""
+        """Return the caller's identity; the async form of ``identify``. Raises ``RpcError``."""
         found: list[Identity] = []
         failed: list[RpcError] = []
         finished = trio.Event()
@@ -178,10 +180,10 @@ class Authenticator:
         else:
             then(who if self._member.machine.auth.enabled else NOBODY)
 
-    # ---- whether they may
+    # ---- authorization
 
     def propose(self, call: Call, kind: int, payload: bytes, done: Done) -> None:
-        """Propose a command for whoever makes the call."""
+        """Propose a command on behalf of the caller."""
         if self.concerns(call):
             self.identify(call, partial(self._propose_for, call, kind, payload, done))
         else:
@@ -193,10 +195,10 @@ class Authenticator:
         self._member.propose(kind, payload, done, call.deadline)
 
     def check(self, call: Call, check: Check, then: Callable[[], None], *, plain: bool = False) -> None:
-        """Call ``then`` if ``check`` finds nothing against whoever makes the call, else fail the call.
+        """Call ``then`` if ``check`` permits the caller; otherwise fail the call.
 
-        ``check`` and ``then`` run in one breath: nothing is applied in between. ``plain``: errors are worded
-        as in the Maintenance service.
+        No entry is applied between ``check`` and ``then``. With ``plain``, errors have the form of the
+        Maintenance service.
         """
         refuse = partial(_fail_plainly if plain else _fail, call)
         self._find(call, call.deadline, partial(self._checked, check, then, refuse), refuse)
@@ -211,15 +213,15 @@ class Authenticator:
             then()
 
     def require_admin(self, call: Call, then: Callable[[], None], *, plain: bool = False) -> None:
-        """``check`` that the caller has the role root."""
+        """Like ``check``, requiring the root role."""
         self.check(call, check_admin, then, plain=plain)
 
     def require_user(self, call: Call, then: Callable[[], None], *, plain: bool = False) -> None:
-        """``check`` that the caller is somebody."""
+        """Like ``check``, requiring an authenticated user."""
         self.check(call, check_user, then, plain=plain)
 
     async def require_admin_stream(self, call: Any, *, plain: bool = False) -> None:
-        """As ``require_admin``, for tasks; raises ``RpcError``."""
+        """The async form of ``require_admin``. Raises ``RpcError``."""
         if not self.concerns(call):
             return
         try:
@@ -230,7 +232,7 @@ class Authenticator:
             raise (in_auths_words(error) if plain else error).with_traceback(None)
 
     async def require_renewal(self, call: Any, lease_id: int) -> None:
-        """Raise ``RpcError`` unless the caller may write every key of the lease, as it is on this member."""
+        """Raise ``RpcError`` unless the caller may write every key of the lease, by this member's state."""
         if not self.concerns(call):
             return
         who = await self.identity(call)
@@ -242,16 +244,16 @@ class Authenticator:
             raise error.with_traceback(None)
 
     def may_read(self, who: Identity, key: bytes, range_end: bytes) -> RpcError | None:
-        """Refuse reading a range to somebody known by name, whatever the auth revision is by now."""
+        """Return an error unless the user may read the range now, regardless of the token's auth revision."""
         return check_keys(self._member.machine.auth, self._by_name(who), key, range_end, READ)
 
     def _by_name(self, who: Identity) -> Identity:
-        """The same user at the present auth revision: streams live longer than revisions."""
+        """Return the same user at the current auth revision, because streams outlive revisions."""
         return Identity(who.name, self._member.machine.auth.revision if who.name else 0)
 
 
 def _token_of(metadata: Mapping[str, str]) -> str | None:
-    """The token, with or without the word that HTTP clients put before it (RFC 6750)."""
+    """Return the token without any ``Bearer`` prefix (RFC 6750), or None."""
     token = metadata.get("token")
     if token is None:
         token = metadata.get("authorization")

@@ -1,9 +1,9 @@
 """Signed tokens: ``--auth-token jwt,sign-method=RS256,pub-key=F,priv-key=F,ttl=5m``.
 
-A JSON Web Token carries user and auth revision, so members keep nothing, and any change of users or roles
-makes all tokens old. A member with a public key alone checks tokens and gives out none.
+A JSON Web Token carries the user and the auth revision. Members therefore store nothing, and any change to
+users or roles invalidates all tokens. A member with only a public key verifies tokens but cannot issue them.
 
-Source: RFC 7519; options and claims are etcd's.
+Source: RFC 7519; the options and claims are etcd's.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ _METHODS: Final = (
 )  # fmt: skip
 _CURVES: Final[Mapping[str, str]] = {"ES256": "secp256r1", "ES384": "secp384r1", "ES512": "secp521r1"}
 _VERIFY_ONLY = RpcRejected(Status.UNKNOWN, "auth: token signing attempted with verify-only key")
-_UNCHECKED = ("exp", "aud", "iss", "iat", "nbf", "sub", "jti")  # the time is compared by the world's clock
+_UNCHECKED = ("exp", "aud", "iss", "iat", "nbf", "sub", "jti")  # exp is checked against the world's clock
 _CHECKS: Any = {f"verify_{claim}": False for claim in _UNCHECKED}
 _REMEMBERED = 1000
 
 
 class JwtTokens:
-    """Signs and checks the tokens of one member.
+    """Signs and verifies the tokens of one member.
 
     Args:
-        options: sign-method; pub-key and priv-key, file names; ttl, a duration such as 5m.
-        read: gives a file's bytes.
-        wall: Unix time in seconds.
+        options: sign-method; pub-key and priv-key (file names); ttl (a duration such as 5m).
+        read: returns a file's bytes.
+        wall: returns Unix time in seconds.
 
     Raises:
-        ValueError: an option is wrong, a key is missing, or the keys do not belong together.
+        ValueError: an option is invalid, a key is missing, or the keys do not match.
         OSError: a key cannot be read.
     """
 
@@ -73,29 +73,29 @@ class JwtTokens:
         self._known: dict[str, tuple[Identity, float]] = {}
 
     def draw(self) -> tuple[str, bytes]:
-        """Signed tokens need no letters."""
+        """Return empty values: signed tokens need no random secret."""
         return "", b""
 
     def issue(self, letters: str, index: str, name: str, revision: int) -> str:
-        """A token for a user at an auth revision; raises ``RpcError`` where there is only a public key."""
+        """Sign a token for a user at an auth revision. Raises ``RpcError`` without a private key."""
         self.require_signing()
         claims = {"username": name, "revision": revision, "exp": int(self._wall() + self._ttl)}
         return jwt.encode(claims, self._sign, algorithm=self._method)
 
     def require_signing(self) -> None:
-        """Raise ``RpcError`` when no tokens can be given out here."""
+        """Raise ``RpcError`` if this member cannot issue tokens."""
         if self._sign is None:
             raise _VERIFY_ONLY.with_traceback(None)
 
     def index_of(self, token: str) -> int:
-        """Signed tokens say all by themselves."""
+        """Return 0: signed tokens are self-contained."""
         return 0
 
     def sweep(self) -> None:
-        """Nothing is kept but what is remembered of checks, and that is bounded."""
+        """Do nothing: the only state is a bounded verification cache."""
 
     def look_up(self, token: str) -> Identity | None:
-        """Who a token stands for; None: it is none of ours, or too old."""
+        """Return the token's identity; None if it is invalid or expired."""
         known = self._known.get(token)
         if known is None:
             known = self._check(token)
@@ -133,7 +133,7 @@ def _is_number(value: object) -> TypeGuard[float]:
 
 
 def _keys(method: str, public: bytes, private: bytes) -> tuple[Any, Any]:
-    """What verifies and what signs (None: nothing does)."""
+    """Return the verification key and the signing key, which may be None."""
     if method.startswith("HS"):
         if not private:
             raise ValueError("auth: missing key data")
@@ -149,7 +149,7 @@ def _keys(method: str, public: bytes, private: bytes) -> tuple[Any, Any]:
             raise ValueError("auth: public and private keys don't match")
         verify = derived
     if not isinstance(verify, family):
-        raise ValueError(f"auth: the key is not one for {method}")
+        raise ValueError(f"auth: the key type does not match {method}")
     if isinstance(verify, ec.EllipticCurvePublicKey) and verify.curve.name != _CURVES[method]:
         raise ValueError(f"auth: {method} needs the curve {_CURVES[method]}, the key has {verify.curve.name}")
     return verify, sign

@@ -1,4 +1,4 @@
-"""The text of ``--auth-token``."""
+"""Parse the value of ``--auth-token``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ __all__ = ["parse_options"]
 
 
 def parse_options(text: str) -> tuple[str, dict[str, str]]:
-    """Kind and options of an ``--auth-token``, e.g. ``jwt,ttl=5m``; raises ``ValueError``."""
+    """Return the token type and options of a value such as ``jwt,ttl=5m``. Raises ``ValueError``."""
     kind, *pairs = text.split(",")
     options: dict[str, str] = {}
     for pair in pairs:

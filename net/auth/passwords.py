@@ -1,7 +1,7 @@
-"""Passwords: hashed with bcrypt by the proposing member, before anything is replicated.
+"""Password hashing with bcrypt, done by the proposing member before replication.
 
-One hash costs tens of milliseconds on purpose, so it is made through the ``Compute`` port. The log and the
-store see hashes alone.
+A hash deliberately takes tens of milliseconds, so it runs through the ``Compute`` port. The log and the store
+contain only hashes.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ COST_MIN: Final = 4
 COST_MAX: Final = 31
 COST_DEFAULT: Final = 10
 
-_BYTES_MAX = 72  # bcrypt looks at no more; etcd 3.4 lets longer ones pass
-#: base64's letters as bcrypt has them.
+_BYTES_MAX = 72  # bcrypt ignores the rest; etcd 3.4 accepts longer passwords
+#: Translates the standard base64 alphabet to bcrypt's.
 _LETTERS = bytes.maketrans(
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/",
     b"./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789",
@@ -29,10 +29,10 @@ _LETTERS = bytes.maketrans(
 
 
 class Passwords:
-    """Hashes and compares for one member.
+    """Hashes and verifies passwords for one member.
 
     Args:
-        cost: 4 to 31; each step doubles the work. Others become the default.
+        cost: 4 to 31; each step doubles the work. Other values select the default.
     """
 
     def __init__(self, world: World, cost: int) -> None:
@@ -41,7 +41,7 @@ class Passwords:
         self._cost = cost if COST_MIN <= cost <= COST_MAX else COST_DEFAULT
 
     async def hash(self, password: str) -> str:
-        """The hash in base64, as requests carry it."""
+        """Return the base64-encoded hash, as requests carry it."""
         secret = password.encode()[:_BYTES_MAX]
         raw = self._salts.getrandbits(128).to_bytes(16, "big")
         salt = b"$2a$%02d$" % self._cost + b64encode(raw)[:22].translate(_LETTERS)
@@ -49,7 +49,7 @@ class Passwords:
         return b64encode(hashed).decode()
 
     async def matches(self, password: str, hashed: bytes) -> bool:
-        """The password is the one that was hashed; False, too, for what is no hash."""
+        """Return whether the password matches the hash; False if the hash is malformed."""
         secret = password.encode()[:_BYTES_MAX]
         return await self._compute.run(partial(_matches, secret, hashed))
 

@@ -1,7 +1,7 @@
-"""The tokens of one member: simple ones, which the log spreads, or signed ones.
+"""Token providers: simple tokens, which are replicated through the log, and signed tokens.
 
-A simple token names the log entry that gave it out. A member that has not applied that entry yet cannot know
-the token; ``index_of`` says how far it must have come before ``look_up`` means anything.
+A simple token contains the index of the entry that issued it. A member must have applied that index
+(``index_of``) before ``look_up`` can recognize the token.
 """
 
 from __future__ import annotations
@@ -18,36 +18,36 @@ from .options import parse_options
 
 __all__ = ["SWEEP_SECONDS", "SimpleProvider", "TokenProvider", "open_tokens"]
 
-#: How often tokens that have run out are forgotten.
+#: The interval for removing expired tokens.
 SWEEP_SECONDS = 1.0
 
 _ALPHABET = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
 class TokenProvider(Protocol):
-    """What the member needs of either kind of token."""
+    """The interface of both token types."""
 
     def require_signing(self) -> None:
-        """Raise ``RpcError`` when this member can give out no tokens."""
+        """Raise ``RpcError`` if this member cannot issue tokens."""
 
     def draw(self) -> tuple[str, bytes]:
-        """The secret letters of a new token and their digest for the log; empty when tokens are signed."""
+        """Generate a token secret and its digest for the log. Both are empty for signed tokens."""
 
     def issue(self, letters: str, index: str, name: str, revision: int) -> str:
-        """The token for a user: the entry at ``index`` has given it out at an auth revision."""
+        """Return the token that the entry at ``index`` issued to a user at an auth revision."""
 
     def index_of(self, token: str) -> int:
-        """The applied index at which the token can be known; 0: any."""
+        """Return the applied index required to validate the token; 0 for any."""
 
     def look_up(self, token: str) -> Identity | None:
-        """Who the token stands for; None: nobody, or nobody any more."""
+        """Return the token's identity; None if it is invalid or expired."""
 
     def sweep(self) -> None:
-        """Forget what has run out; to be called now and then."""
+        """Remove expired tokens. Call this periodically."""
 
 
 class SimpleProvider:
-    """Simple tokens. ``auth`` gives the store as it is; a snapshot may replace it."""
+    """Simple tokens. ``auth`` returns the current store, which a snapshot may replace."""
 
     def __init__(self, world: World, auth: Callable[[], AuthStore], lifetime: float) -> None:
         self._clock = world.clock
@@ -56,7 +56,7 @@ class SimpleProvider:
         self._tokens = SimpleTokens(lifetime)
 
     def require_signing(self) -> None:
-        """Every member can."""
+        """Do nothing: every member can issue simple tokens."""
 
     def draw(self) -> tuple[str, bytes]:
         letters = "".join(self._letters.choice(_ALPHABET) for _ in range(LETTERS))
@@ -88,20 +88,21 @@ class SimpleProvider:
 
 
 def open_tokens(world: World, auth: Callable[[], AuthStore], option: str, ttl: float) -> TokenProvider:
-    """The provider that ``--auth-token`` names.
+    """Return the provider that ``--auth-token`` selects.
 
     Args:
         option: ``simple``, or ``jwt`` with its options.
-        ttl: seconds that a simple token lives without use.
+        ttl: the idle lifetime of a simple token in seconds.
 
     Raises:
-        ValueError: the option is wrong, or a key is; OSError: a key cannot be read.
+        ValueError: the option or a key is invalid.
+        OSError: a key cannot be read.
     """
     kind, options = parse_options(option)
     if kind == "simple":
         return SimpleProvider(world, auth, ttl)
     if kind == "jwt":
-        from .jwt import JwtTokens  # only who signs needs the cryptography
+        from .jwt import JwtTokens  # lazy: imports cryptography
 
         return JwtTokens(options, world.disk.read, world.clock.wall)
     raise ValueError(f"auth: invalid auth options: unknown token kind {kind!r}")

@@ -1,1 +1,1 @@
-"""What goes on beside requests: leases end, versions rise, history is compacted, hashes are compared."""
+"""Background tasks: lease and key expiry, version monitors, auto compaction and corruption checks."""

@@ -1,8 +1,10 @@
-"""Automatic compaction, by etcd's rules: the leader forgets what is older than a time, or than a count.
+"""Auto compaction with etcd's semantics: the leader compacts history by age or by revision count.
 
-*periodic*: the revision is noted ten times per period (per hour when the period is longer), and the one of
-one period ago is compacted; first after a whole period, then every period, at least every hour.
-*revision*: every five minutes, all but the newest so many revisions.
+*periodic*: sample the revision 10 times per period (per hour if the period is longer) and compact to the
+revision of one period ago. The first compaction follows a full period; later ones run every period, and at
+least hourly.
+
+*revision*: every 5 minutes, compact all but the configured number of most recent revisions.
 """
 
 from __future__ import annotations
@@ -34,11 +36,11 @@ class _Member(Protocol):
 
 
 class Compactor:
-    """Compacts while this member leads.
+    """Runs auto compaction while this member is the leader.
 
     Args:
-        mode: periodic or revision.
-        retention: seconds, or revisions; 0: ``run`` does nothing.
+        mode: "periodic" or "revision".
+        retention: Seconds or revisions to retain. 0 disables auto compaction.
     """
 
     def __init__(self, world: World, member: _Member, mode: str, retention: float) -> None:

@@ -48,11 +48,11 @@ _STATE_METHOD = "hashstate"
 _KEYS = "keys"  # the component that ``hashkv`` covers
 _CATCH_UP_SECONDS = 5.0  # for a lagging member to apply the entry that captures its state
 _STATE_CALL_SECONDS = 300.0  # enough for tens of millions of rows
-_CALL_SECONDS = 30.0  # a history of millions of records takes a while, as it is read between other things
+_CALL_SECONDS = 30.0  # hashing millions of records incrementally is slow
 _CONNECT_SECONDS = 1.0
 _POLL_SECONDS = 0.05
-_AHEAD = -1  # in the place of a hash: the member claims what the leader has not seen
-_MAJORITY_SECONDS = 10.0  # so long a start waits for others when those that answer do not agree
+_AHEAD = -1  # placeholder hash: the member reports a revision that the leader has not seen
+_MAJORITY_SECONDS = 10.0  # how long the initial check waits for a majority if hashes differ
 
 
 class _Member(Protocol):
@@ -74,9 +74,9 @@ class _Member(Protocol):
 
 
 class _Hash(msgspec.Struct, frozen=True, array_like=True):
-    """A member's answer."""
+    """A member's response to ``hashkv``."""
 
-    revision: int  # the store's
+    revision: int  # the store's current revision
     compacted: int
     hash: int
 
@@ -118,7 +118,7 @@ class CorruptionCheck:
         self._member = member
         self._seconds = seconds
         self._compaction_seconds = compaction_seconds
-        self._checked = 0  # the newest compaction of which all members were found to agree
+        self._checked = 0  # newest compaction on which all voters agreed
         self._hashing_seconds = 0.0  # spent since the last periodic check began
         member.calls[_METHOD] = self._answer
         member.calls[_STATE_METHOD] = self._serve_state_hash
@@ -382,6 +382,6 @@ def dissenters(found: Mapping[int, int], voters: Collection[int]) -> tuple[int, 
 
 
 def _shown(found: Mapping[int, int]) -> str:
-    """Each member's hash."""
+    """Format the hash of each member."""
     shown = {one: "ahead" if value == _AHEAD else str(value) for one, value in sorted(found.items())}
     return ", ".join(f"{one:x}: {value}" for one, value in shown.items())

@@ -1,14 +1,13 @@
-"""The leader's half of leases: when each one ends, by the leader's own clock.
+"""Lease expiry, tracked by the leader on its monotonic clock.
 
-Only a leader counts. On taking office it gives every lease its remaining time anew, and an election timeout
-on top, so that a client that renewed just before the change is not punished; on losing office it forgets
-all deadlines. What has run out is proposed as ``LEASE_EXPIRE`` with the leader's term; the entry counts
-only in that term, so a leader that was replaced without knowing cannot end what its successor renewed. For
-the same reason a renewal is promised only after a read point has confirmed the leadership.
+A new leader restarts every lease and adds one election timeout, so that a client that renewed just before the
+failover keeps its lease. A leader that steps down discards all deadlines. An expiry is proposed as
+``LEASE_EXPIRE`` with the leader's term and takes effect only in that term, so a stale leader cannot expire a
+lease that its successor renewed. For the same reason, a renewal is acknowledged only after ReadIndex has
+confirmed leadership.
 
-With checkpoints on, long leases tell through the log how much of them is left, so that changing leaders more
-often than a lease lasts does not keep it alive for ever. Off is etcd's default: a new leader starts each
-lease's whole time anew.
+With checkpoints enabled, the remaining TTL of long leases is replicated, so that frequent elections cannot
+keep a lease alive forever. With checkpoints disabled (etcd's default), a new leader restarts the full TTL.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ __all__ = ["LeaseExpirer", "LeaseMember"]
 
 _SWEEP_SECONDS = 0.5
 _SWEEP_SECONDS_MIN = 0.05
-_EXPIRED_PER_SWEEP = 500  # when more have run out at once, 1,000 a second, as etcd's default
+_EXPIRED_PER_SWEEP = 500  # at most 1,000 per second, etcd's default
 _CHECKPOINTS_PER_SWEEP = 1000
 
 
 class LeaseMember(Protocol):
-    """The part of ``net.node.node.Node`` that counting leases needs."""
+    """The part of ``net.node.node.Node`` that lease expiry uses."""
 
     machine: Machine
     term: int
@@ -61,12 +60,11 @@ class LeaseMember(Protocol):
 
 
 class LeaseExpirer:
-    """Counts the leases of one member while it leads, and answers how long they last.
+    """Tracks lease deadlines while this member leads, and serves renewals and TTL queries.
 
     Args:
-        election_timeout: seconds; what a lease gets on top when this member becomes leader.
-        checkpoint_interval: seconds after which to replicate what is left of leases that last longer than
-            that; None: never.
+        election_timeout: Seconds added to each lease when this member becomes the leader.
+        checkpoint_interval: Seconds between checkpoints of leases with a longer TTL. None disables them.
     """
 
     def __init__(
@@ -82,19 +80,19 @@ class LeaseExpirer:
         self._grace = election_timeout
         self._checkpoint_interval = checkpoint_interval
         self._deadlines = Deadlines[int]()
-        self._term = 0  # the term in which we count; 0: we do not lead
-        self._expiring: dict[int, trio.Event] = {}  # leases whose end is on its way
-        self._checkpointing: dict[int, None] = {}  # leases whose checkpoint is on its way through the log
+        self._term = 0  # term in which deadlines are tracked; 0 if not the leader
+        self._expiring: dict[int, trio.Event] = {}  # leases with an expiry in flight
+        self._checkpointing: dict[int, None] = {}  # leases with a checkpoint in flight
         self._next_checkpoint = 0.0
-        self.renewals = 0  # promised by this member as leader
-        self.expired = 0  # leases that this member has ended as leader
+        self.renewals = 0  # acknowledged by this member as leader
+        self.expired = 0  # leases expired by this member as leader
         member.calls["lease/renew"] = self._answer_renew
         member.calls["lease/time-to-live"] = self._answer_time_to_live
         member.on_soft_state.append(lambda _: self._follow_role())
         self._follow_role()
 
     async def run(self) -> None:
-        """Propose the end of leases that have run out; until cancelled."""
+        """Propose the expiry of overdue leases until cancelled."""
         while True:
             await self._clock.sleep(self._until_sweep())
             if self._counting():
@@ -103,23 +101,23 @@ class LeaseExpirer:
                     self._checkpoint(self._checkpoint_interval)
 
     def _until_sweep(self) -> float:
-        """Seconds: until the next lease ends, but for those whose end is under way, within the bounds."""
+        """Return the clamped seconds until the next deadline; the maximum if one is already overdue."""
         end = self._deadlines.next_end() if self._term else None
         left = _SWEEP_SECONDS if end is None else end - self._clock.monotonic()
         return _SWEEP_SECONDS if left <= 0 else min(max(left, _SWEEP_SECONDS_MIN), _SWEEP_SECONDS)
 
     async def renew(self, lease_id: int) -> int:
-        """Start a lease's time anew; only on the leader.
+        """Restart a lease's TTL. Leader only.
 
         Returns:
-            The lease's TTL in seconds; 0 when there is no such lease.
+            The TTL in seconds, or 0 if the lease does not exist.
 
         Raises:
-            RpcError: this member does not lead, or could not make sure that it does.
+            RpcError: This member is not the leader or could not confirm its leadership.
         """
         self._require_counting()
         term = self._term
-        if self._has_checkpoint(lease_id):  # a successor must not count from it
+        if self._has_checkpoint(lease_id):  # the next leader must not resume from a stale checkpoint
             await self._clear_checkpoint(lease_id)
         await _read_point(self._member)
         if not self._counting() or self._term != term or self._has_checkpoint(lease_id):
@@ -137,10 +135,10 @@ class LeaseExpirer:
         return lease.ttl
 
     def remaining(self, lease_id: int) -> int | None:
-        """Whole seconds until the lease ends; None when there is none, or it has run out. Only on the leader.
+        """Return the remaining TTL in whole seconds, or None if the lease is unknown or expired.
 
         Raises:
-            RpcError: NOT_LEADER.
+            RpcError: This member is not the leader.
         """
         self._require_counting()
         end = self._deadlines.get(lease_id)
@@ -149,12 +147,12 @@ class LeaseExpirer:
         return min(int(left), lease.ttl) if left > 0 and lease is not None else None
 
     def ids(self) -> list[int]:
-        """All leases: on the leader by their ends, on others by id."""
+        """Return all lease IDs, sorted by deadline on the leader and by ID on other members."""
         self._counting()
         return self._deadlines.in_order(lease.id for lease in self._member.machine.lessor)
 
     def notice_grant(self) -> None:
-        """A lease may have been granted: count from now, not from the next sweep."""
+        """Start tracking newly granted leases now instead of at the next sweep."""
         self._counting()
 
     def _require_counting(self) -> None:
@@ -162,7 +160,7 @@ class LeaseExpirer:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
     def _counting(self) -> bool:
-        """Bring the deadlines up to date; False when this member does not lead."""
+        """Update the deadlines. Return False if this member is not the leader."""
         self._follow_role()
         if not self._term:
             return False
@@ -173,7 +171,7 @@ class LeaseExpirer:
         return True
 
     def _follow_role(self) -> None:
-        """Count from the moment on when everything is applied that earlier leaders may have promised."""
+        """Start or stop tracking. It starts once all entries of earlier terms are applied."""
         member = self._member
         term = member.term if member.is_leader and member.machine.applied_term >= member.term else 0
         if term == self._term:
@@ -189,7 +187,7 @@ class LeaseExpirer:
         now = self._clock.monotonic()
         self._next_checkpoint = now + (self._checkpoint_interval or 0.0)
         lessor = self._member.machine.lessor
-        own = lessor.take_granted(term)  # under this very leadership: nobody else has promised them anything
+        own = lessor.take_granted(term)  # granted in this term, so no grace period is needed
         for lease in lessor:
             self._deadlines.set(lease.id, now + (lease.remaining or lease.ttl) + self._grace)
         for lease in own:
@@ -204,7 +202,7 @@ class LeaseExpirer:
                 self._propose_end(lease_id)
 
     def _propose_end(self, lease_id: int) -> trio.Event:
-        """Set when it is known what became of that."""
+        """Propose a lease's expiry and return an event that is set when the proposal completes."""
         known = self._expiring[lease_id] = trio.Event()
         request = internal.LeaseExpire(ID=lease_id, term=self._term)
         self._member.propose(
@@ -213,10 +211,10 @@ class LeaseExpirer:
         return known
 
     async def _see_end(self, lease_id: int) -> None:
-        """Wait until a lease that has run out is gone: while it is there, another leader may begin it anew.
+        """Wait until an overdue lease is deleted; until then, a new leader could revive it.
 
         Raises:
-            RpcError: that is what may happen now.
+            RpcError: The expiry failed, so the lease may still be revived.
         """
         known = self._expiring.get(lease_id)
         if known is None:
@@ -254,7 +252,7 @@ class LeaseExpirer:
             self._propose_checkpoints(batch[start : start + _CHECKPOINTS_PER_SWEEP])
 
     def _propose_checkpoints(self, checkpoints: list[rpc.LeaseCheckpoint]) -> None:
-        """A lost checkpoint is made again in time."""
+        """Propose checkpoints. If the proposal is lost, the next interval repeats it."""
         leases = [checkpoint.ID for checkpoint in checkpoints]
         self._checkpointing.update(dict.fromkeys(leases))
         term = self._term
@@ -272,7 +270,7 @@ class LeaseExpirer:
         return lease is not None and (bool(lease.remaining) or lease_id in self._checkpointing)
 
     async def _clear_checkpoint(self, lease_id: int) -> None:
-        """Have the whole TTL count again, on every member; raises ``RpcError``."""
+        """Restore the lease's full TTL on every member. Raises ``RpcError``."""
         finished = trio.Event()
         failed: list[RpcError] = []
 
@@ -288,9 +286,9 @@ class LeaseExpirer:
         await finished.wait()
         if failed:
             raise failed[0].with_traceback(None)
-        self._checkpointing.pop(lease_id, None)  # if it was on its way, it came before
+        self._checkpointing.pop(lease_id, None)  # any in-flight checkpoint was ordered earlier
 
-    # ---- what other members ask the leader
+    # ---- peer calls served by the leader
 
     async def _answer_renew(self, payload: bytes) -> bytes:
         lease_id = rpc.LeaseKeepAliveRequest.FromString(payload).ID
@@ -311,7 +309,7 @@ class LeaseExpirer:
 
 
 async def _read_point(member: LeaseMember) -> None:
-    """Wait for a linearizable read point; raises ``RpcError`` when there is none in time."""
+    """Wait for ReadIndex to confirm leadership. Raises ``RpcError`` on timeout."""
     reached = trio.Event()
     failed: list[RpcError] = []
 

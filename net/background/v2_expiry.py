@@ -1,10 +1,10 @@
-"""When keys of API 2 end. Every member counts, by its own monotonic clock; the leader proposes what is due.
+"""TTL expiry of v2 keys. Every member tracks deadlines on its monotonic clock; the leader proposes expiries.
 
-A key's time begins when its write is applied, which is at nearly the same moment everywhere, so neither
-clocks that differ nor a new leader make it longer or shorter. Only what was written before this member
-started, or came with a snapshot, is counted from the date at which it ends.
+A TTL starts when its write is applied, which happens almost simultaneously on all members, so clock skew and
+leader changes do not affect it. Only keys that were written before this member started, or that arrived in a
+snapshot, use their wall-clock expiration time.
 
-The entry names the date that was counted: who has got another TTL meanwhile stays, whoever leads by then.
+An expiry entry includes the expected expiration time, so a key whose TTL has since changed is not deleted.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ from ..world import World
 
 __all__ = ["V2Expiry"]
 
-_EXPIRED_AT_ONCE: Final = 500  # in one entry
-#: Counted still, though they went with the directory that they were in; the leader notices when they are due.
+_EXPIRED_AT_ONCE: Final = 500  # keys per entry
+#: Tolerated number of stale deadlines (keys deleted with their directory); the leader drops them when due.
 _STALE_MAX: Final = 1000
-_END_BYTES: Final = 16  # what an entry has beside each path, at most
+_END_BYTES: Final = 16  # maximum encoding overhead per path
 _RETRY_SECONDS: Final = 0.1
 _IDLE_SECONDS: Final = 3600.0
 
 
 class V2Expiry:
-    """The deadlines of one member."""
+    """Tracks the v2 key deadlines of one member."""
 
     def __init__(self, world: World, node: Node) -> None:
         self._clock = world.clock
         self._node = node
         self._deadlines = Deadlines[str]()
-        self._counted: dict[str, int] = {}  # the dates that belong to the deadlines
-        self._counting = False  # what was there at the start is counted, too
+        self._counted: dict[str, int] = {}  # expiration time of each tracked key
+        self._counting = False  # whether keys that existed at startup are tracked
         self._proposed: dict[str, None] = {}
-        self._refused = False  # the last proposal; the next one waits a little
+        self._refused = False  # the last proposal failed, so delay the next one
         self._changed = trio.Event()
         node.subscribe_v2(self._follow)
         node.on_installed.append(lambda _: self._count_all())
         node.on_soft_state.append(lambda _: self._changed.set())
 
     async def run(self) -> None:
-        """Propose the end of keys whose time is over; until cancelled."""
+        """Propose the expiry of overdue keys until cancelled."""
         while True:
             self._changed = trio.Event()
             with self._clock.timeout(self._pause()):
@@ -61,7 +61,7 @@ class V2Expiry:
                 self._expire()
 
     def _leads(self) -> bool:
-        """This member leads, and has applied all that there was before."""
+        """Return whether this member is the leader and has applied all entries of earlier terms."""
         node = self._node
         if not node.is_leader or node.machine.applied_term < node.term:
             return False
@@ -70,7 +70,7 @@ class V2Expiry:
         return True
 
     def _pause(self) -> float:
-        """Seconds until there may be something to do."""
+        """Return the seconds until the next check."""
         if not self._node.is_leader:
             return _IDLE_SECONDS
         if self._proposed or self._refused or not self._leads():
@@ -79,7 +79,7 @@ class V2Expiry:
         return _IDLE_SECONDS if end is None else max(0.0, end - self._clock.monotonic())
 
     def _count_all(self) -> None:
-        """Count everything, by the date; what has the same date as before goes on."""
+        """Track all keys by wall-clock expiration time. Unchanged keys keep their deadline."""
         self._counting = True
         now, date = self._clock.monotonic(), int(self._clock.wall() * SECOND)
         for path, end in self._node.machine.v2.tree.ends.items():
@@ -100,7 +100,7 @@ class V2Expiry:
         if old or not (ends or self._counted):
             return
         now = self._clock.monotonic()
-        last = {event.node.key: event.node for event in events}  # its TTL is the one that counts
+        last = {event.node.key: event.node for event in events}  # the last TTL wins
         for path, node in last.items():
             end = ends.get(path)
             if end is None:
@@ -121,7 +121,7 @@ class V2Expiry:
         room = self._node.limits.max_request_bytes // 2
         for path in self._deadlines.due(self._clock.monotonic(), _EXPIRED_AT_ONCE):
             end = self._counted[path]
-            if ends.get(path) != end:  # it went with the directory that it was in
+            if ends.get(path) != end:  # deleted with its directory
                 self._forget(path)
             elif path not in self._proposed:
                 room -= len(path.encode()) + _END_BYTES

@@ -1,8 +1,8 @@
-"""The leader's half of the cluster's version: up when all members are newer, down when that was asked for.
+"""Raise the cluster version once all members are upgraded, and lower it to complete a requested downgrade.
 
-A member answers peers' calls ``version`` with the version it reports. The leader asks only while something
-may follow from it: it is itself newer than the cluster, or a downgrade is under way. Only when every member,
-learners included, has answered does the version move: one that is down might still be an older one.
+Each member reports its version through the peer call ``version``. The leader polls only while it is newer
+than the cluster or a downgrade is in progress. The version changes only if every member responds, learners
+included, because an unreachable member may still run an older version.
 """
 
 from __future__ import annotations
@@ -61,11 +61,11 @@ async def call_other_members(member: ClusterMember, method: str) -> dict[int, by
 
 
 class VersionMonitor:
-    """Moves the cluster's version while this member leads.
+    """Updates the cluster version while this member is the leader.
 
     Args:
-        reported: the version that this member reports, e.g. 3.4.35.
-        seconds: between two looks.
+        reported: The version that this member reports, such as 3.4.35.
+        seconds: The polling interval.
     """
 
     def __init__(self, world: World, member: ClusterMember, reported: str, seconds: float) -> None:
@@ -76,7 +76,7 @@ class VersionMonitor:
         member.calls[_METHOD] = self._answer
 
     async def run(self) -> None:
-        """Look now and then, until cancelled."""
+        """Check the members' versions periodically until cancelled."""
         while True:
             await self._world.clock.sleep(self._seconds)
             if self._member.is_leader and self._member.machine.cluster_version:
@@ -86,7 +86,7 @@ class VersionMonitor:
                     self._world.probe.log("warn", "failed to move the cluster version", error=error.message)
 
     async def look(self) -> None:
-        """Do what follows from the members' versions, if anything; raises ``RpcError``."""
+        """Poll the members and update the cluster version if needed. Raises ``RpcError``."""
         machine = self._member.machine
         ours, now = minor_version(self._reported), minor_version(machine.cluster_version)
         target = minor_version(machine.downgrade)
@@ -120,7 +120,7 @@ class VersionMonitor:
         return self._reported.encode()
 
     async def _ask_all(self) -> list[tuple[int, int]] | None:
-        """The version of every member; None when one does not say."""
+        """Return every member's version, or None if any member fails to report one."""
         responses = await call_other_members(self._member, _METHOD)
         texts = [(response or b"").decode("ascii", "replace") for response in responses.values()]
         found = [minor_version(text) for text in (self._reported, *texts)]

@@ -1,1 +1,1 @@
-"""What an application holds of a cluster: keys as text or bytes, watches, leases and transactions."""
+"""The public client API: keys and values as ``str`` or ``bytes``, watches, leases and transactions."""

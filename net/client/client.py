@@ -1,4 +1,4 @@
-"""A cluster as an application sees it."""
+"""``Client``, the application's interface to a cluster."""
 
 from __future__ import annotations
 
@@ -39,11 +39,14 @@ Result = TypeVar("Result")
 
 
 class Client:
-    """A cluster's keys; made by ``connect``, for ``async with``. Any number of tasks may use it at once.
+    """A client for one cluster. Create it with ``connect`` and use it in ``async with``.
 
-    Keys and values are text or bytes. Questions are linearizable: they see every write that was answered
-    before. Every call raises ``Rejected`` when nothing happened, and ``OutcomeUnknown`` when a write may have
-    been done, or may still be.
+    Any number of tasks may share a client. Keys and values are ``str`` or ``bytes``, and results have the
+    same type as the key that was passed in. Reads are linearizable: a read observes every write acknowledged
+    before it started.
+
+    A failed request raises ``Rejected`` if it had no effect, and ``OutcomeUnknown`` if a write may have been
+    applied or may still be applied.
 
     Example::
 
@@ -61,12 +64,12 @@ class Client:
     @property
     def _client(self) -> RpcClient:
         if not self._entered:
-            raise RuntimeError("not connected: use it inside of `async with tercet.connect(...) as db:`")
+            raise RuntimeError("not connected: use the client inside `async with tercet.connect(...) as db:`")
         return self._unentered
 
     async def __aenter__(self) -> Client:
         if not trio.lowlevel.in_trio_run():
-            from ..real.asyncio_bridge import AsyncioScope  # only here: programs on Trio never need it
+            from ..real.asyncio_bridge import AsyncioScope  # imported lazily: Trio programs never need it
 
             self._visit = AsyncioScope(self)
             self._unentered.ping_application = self._visit.thread.ping
@@ -101,19 +104,24 @@ class Client:
         held: LockHandle | None = None,
         idempotent: bool = False,
     ) -> int:
-        """Set a key; the revision at which it was done.
+        """Set the value of a key.
 
         Args:
-            key: Any text or bytes, but not empty.
-            value: Up to 1.5 MB.
-            lease: The key goes when this does; None: it stays.
-            if_revision: Only if the key was last put at this revision; 0: only if it is not there.
-            held: Only as long as this lock, office or job is held.
-            idempotent: Doing it twice comes to the same, so try again when the outcome is unknown. Not with
-                ``if_revision``: the second attempt would find the first one's work, and call it a conflict.
+            key: The key; must not be empty.
+            value: The value, up to 1.5 MB.
+            lease: Delete the key when this lease expires or is revoked. None: the key does not expire.
+            if_revision: Write only if the key's ``mod_revision`` equals this. 0: only if the key does not
+                exist. None: write unconditionally.
+            held: Write only if this lock, leadership or job is still held (a fenced write).
+            idempotent: Retry if the outcome is unknown; the write may then be applied twice. Ignored with
+                ``if_revision``, because a retry would report the first attempt's write as a conflict.
+
+        Returns:
+            The revision of the write.
 
         Raises:
-            Conflict: The key is at another revision than ``if_revision``, or ``held`` was lost.
+            Conflict: The key is not at ``if_revision``, or ``held`` was lost. The key was not written.
+            OutcomeUnknown: The write may or may not have been applied.
         """
         put = Put(encode(key), encode(value), lease.id if lease is not None else 0)
         if if_revision is None and held is None:
@@ -123,29 +131,35 @@ class Client:
         again = idempotent and not conditions
         revision = await write_if(self._client, conditions, [put], held, idempotent=again)
         if not revision:
-            raise Conflict(f"{key!r} is not at revision {if_revision} any more; read it and try again")
+            raise Conflict(f"{key!r} is not at revision {if_revision}; read it again and retry")
         return revision
 
     async def get(self, key: AnyStr) -> AnyStr | None:
-        """The value of a key; None when it is not there."""
+        """Return the value of a key, or None if the key does not exist."""
         found = await self.entry(key)
         return None if found is None else found.value
 
     async def entry(self, key: AnyStr) -> KeyValue[AnyStr] | None:
-        """A key's value with its revisions and lease; None when it is not there."""
+        """Return a key's value with its revisions, version and lease, or None if the key does not exist."""
         rows = await self.range(key)
         return rows[0] if rows else None
 
     async def range(
         self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, limit: int = 0, revision: int = 0
     ) -> Listing[AnyStr]:
-        """Keys with their values, in order of the keys.
+        """Read one key, or all keys with a prefix.
 
         Args:
-            key: One key.
-            prefix: All keys that begin so; "" for all that there are.
-            limit: At most so many; 0: all.
-            revision: As they were then; 0: now.
+            key: The key to read. Pass either this or ``prefix``.
+            prefix: Read all keys that start with this; "" selects every key.
+            limit: The maximum number of keys to return; 0: no limit.
+            revision: Read the keys as of this revision; 0: the latest revision.
+
+        Returns:
+            The keys and their values, sorted by key.
+
+        Raises:
+            Rejected: ``revision`` has been compacted or is in the future.
         """
         (start, end), read = span_of(key, prefix)
         found = await self._client.get(start, range_end=end, limit=limit, revision=revision)
@@ -155,9 +169,18 @@ class Client:
     async def delete(
         self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, idempotent: bool = False
     ) -> int:
-        """Delete a key, or all that begin with ``prefix``; how many there were.
+        """Delete one key, or all keys with a prefix.
 
-        ``idempotent``: try again when the outcome is unknown; then the number may be too small.
+        Args:
+            key: The key to delete. Pass either this or ``prefix``.
+            prefix: Delete all keys that start with this; "" selects every key.
+            idempotent: Retry if the outcome is unknown. The returned count may then be too low.
+
+        Returns:
+            The number of keys deleted.
+
+        Raises:
+            OutcomeUnknown: The keys may or may not have been deleted.
         """
         (start, end), _ = span_of(key, prefix)
         return (await self._client.delete(start, range_end=end, idempotent=idempotent)).deleted
@@ -165,14 +188,17 @@ class Client:
     def watch(
         self, key: AnyStr | None = None, *, prefix: AnyStr | None = None, since: int | None = None
     ) -> WatchStream[AnyStr]:
-        """Return the changes of a key, or of all keys with a prefix, each exactly once and in order.
+        """Watch one key, or all keys with a prefix.
 
         Args:
-            key: One key.
-            prefix: All keys that start with it.
+            key: The key to watch. Pass either this or ``prefix``.
+            prefix: Watch all keys that start with this; "" selects every key.
             since: Deliver the changes after this revision, which the cluster must have reached; a higher one
                 raises ``ClusterRestored``. With a listing's ``revision`` the watch continues that listing
-                without a gap or an overlap. None: from now on.
+                without a gap or an overlap. None: deliver only future changes.
+
+        Returns:
+            A stream that delivers each change exactly once, in revision order.
         """
         (start, end), read = span_of(key, prefix)
         watch = self._client.watch(
@@ -185,9 +211,16 @@ class Client:
         return WatchStream(watch, read)
 
     def views(self, *, prefix: AnyStr) -> Observer[dict[AnyStr, AnyStr]]:
-        """All keys that begin with ``prefix`` with their values, and again each time that they have changed.
+        """Observe all keys with a prefix as a dictionary.
 
-        For settings and tables that a program follows; see ``watch`` for every single change.
+        Use this to follow configuration or routing tables. Intermediate states may be skipped; use ``watch``
+        to receive every change.
+
+        Args:
+            prefix: Observe all keys that start with this.
+
+        Returns:
+            An async iterator that yields the current keys and values, and again after they change.
         """
         span, _ = span_of(None, prefix)
 
@@ -200,33 +233,54 @@ class Client:
     async def txn(
         self, *, when: Sequence[Compare] = (), then: Sequence[TxnOp] = (), otherwise: Sequence[TxnOp] = ()
     ) -> TxnResult:
-        """Do ``then`` if all conditions hold, else ``otherwise``, at one revision.
+        """Run an if/then/else transaction atomically, at a single revision.
 
-        Conditions and operations are made from keys: ``Key("a").value == "1"``, ``Key("a").put("2")``.
+        Build conditions and operations with ``Key``: ``Key("a").value == "1"``, ``Key("a").put("2")``.
+
+        Args:
+            when: The conditions to evaluate.
+            then: The operations to run if all conditions are true.
+            otherwise: The operations to run if any condition is false.
+
+        Returns:
+            Which branch ran, and the result of each of its operations.
+
+        Raises:
+            OutcomeUnknown: The transaction may or may not have been applied.
         """
         return await run_txn(self._client, when, then, otherwise)
 
     async def transaction(
         self, function: Callable[[Transaction], Awaitable[Result]], *, held: LockHandle | None = None
     ) -> Result:
-        """Run a function that reads and writes, as if nobody else did meanwhile; what it returns.
+        """Run a function as an optimistic, serializable transaction.
 
-        It runs again when others have changed what it read, so it should do nothing but through its
-        transaction. An unknown outcome is raised, never tried again.
+        The function is retried if another client modifies a key that it read, so it should have no side
+        effects outside its ``Transaction``.
 
         Args:
-            function: An async function of the ``Transaction``.
-            held: Only as long as this is held.
+            function: An async function that receives the ``Transaction``.
+            held: Commit only if this lock, leadership or job is still held.
+
+        Returns:
+            The function's return value.
 
         Raises:
-            Conflict: ``held`` was lost, or others came between a hundred times; nothing was written.
+            Conflict: ``held`` was lost, or 100 attempts in a row conflicted. Nothing was written.
+            OutcomeUnknown: The commit may or may not have been applied. It is never retried.
         """
         return await run_transaction(self._client, function, held)
 
     def lease(self, ttl: int = 5) -> AbstractAsyncContextManager[Lease]:
-        """A lease that is kept alive while the body runs, and given back at its end.
+        """Grant a lease, keep it alive during an ``async with`` block, and revoke it at exit.
 
-        Its keys are deleted at exit, or ``ttl`` seconds after this program dies.
+        Keys attached to the lease are deleted at exit, or ``ttl`` seconds after this program dies.
+
+        Args:
+            ttl: The lease's time to live in whole seconds, >= 1.
+
+        Returns:
+            A context manager that yields the ``Lease``.
 
         Raises:
             LeaseLost: The lease was not renewed in time, or it was revoked, which the next renewal detects
@@ -237,53 +291,74 @@ class Client:
     def lock(
         self, name: str | bytes, *, ttl: int = 5, wait: float | None = None
     ) -> AbstractAsyncContextManager[LockHandle]:
-        """Hold a lock while the body runs.
+        """Hold a distributed lock during an ``async with`` block.
 
         Args:
-            name: Whoever uses the same one, ``etcdctl lock`` included, waits for the others.
-            ttl: Seconds until others get it when this program has died or is cut off.
-            wait: Seconds to wait for it; 0: only if it is free; None: as long as it takes.
+            name: The lock's name. All clients that use it exclude each other, including ``etcdctl lock``.
+            ttl: Seconds until the lock is released if this program dies or loses contact with the cluster.
+            wait: Seconds to wait for the lock; 0: acquire it only if it is free; None: no limit.
+
+        Returns:
+            A context manager that yields a ``LockHandle`` with the fencing token.
 
         Raises:
             LeaseLost: The lease expired or was revoked, or the lock's key was deleted. The body was
                 cancelled; if it blocked instead, the error is raised at exit. Also raised if the cluster does
                 not confirm at exit, within the client's timeout, that the lock was still held.
-            NotAcquired: Others held it for all of ``wait``; the body did not run.
+            NotAcquired: The lock did not become free within ``wait`` seconds. The body did not run.
         """
         return WaitQueue(self._client, name).hold(b"", ttl, wait)
 
     def semaphore(
         self, name: str | bytes, size: int, *, ttl: int = 5, wait: float | None = None
     ) -> AbstractAsyncContextManager[LockHandle]:
-        """As ``lock``, for up to ``size`` holders at a time; all must say the same size."""
+        """Hold one slot of a counting semaphore during an ``async with`` block.
+
+        Args:
+            name: The semaphore's name.
+            size: The maximum number of concurrent holders, >= 1. All clients must pass the same value.
+            ttl: Seconds until the slot is released if this program dies or loses contact with the cluster.
+            wait: Seconds to wait for a slot; 0: acquire one only if it is free; None: no limit.
+
+        Returns:
+            A context manager that yields a ``LockHandle``.
+
+        Raises:
+            LeaseLost: The slot was lost; see ``lock``.
+            NotAcquired: No slot became free within ``wait`` seconds. The body did not run.
+        """
         return WaitQueue(self._client, name, size).hold(b"", ttl, wait)
 
     def barrier(self, name: str | bytes, parties: int, *, ttl: int = 5) -> AbstractAsyncContextManager[int]:
-        """Begin the body together with others, and go on after it together.
+        """Enter and leave an ``async with`` block together with other clients (a double barrier).
 
-        So many must have come before anybody's body begins, and all must have ended, or died, before
-        anybody goes on. Gives the round's revision, the same for all in it.
+        No party enters the block until ``parties`` clients have arrived. No party continues after the block
+        until all have finished it or died.
 
         Args:
-            name: Whoever uses the same one belongs together.
-            parties: How many, 1 to 128.
-            ttl: Seconds until the others go on without this program when it has died or is cut off.
+            name: The barrier's name, shared by all parties.
+            parties: The number of parties in one round, 1 to 128.
+            ttl: Seconds until the others continue without this program if it dies or loses contact with the
+                cluster.
+
+        Returns:
+            A context manager that yields the round's revision, which is the same for all its parties.
 
         Raises:
-            LeaseLost: This party's lease or key was lost, and the others go on without it; see ``lock``.
+            LeaseLost: This party's lease or key was lost, and the others continue without it; see ``lock``.
         """
         return open_barrier(self._client, name, parties, ttl)
 
     def election(self, name: AnyStr) -> Election[AnyStr]:
-        """The election of that name: campaign in it, or follow who leads."""
+        """Return the leader election called ``name``, to campaign in it or to observe its leader."""
         return Election(self._client, name)
 
     def queue(self, name: AnyStr) -> Queue[AnyStr]:
-        """The queue of that name."""
+        """Return the job queue called ``name``."""
         return Queue(self._client, name)
 
     def registry(self, service: AnyStr) -> Registry[AnyStr]:
-        """The registry of a service's instances."""
+        """Return the registry of the instances of ``service``."""
         return Registry(self._client, service)
 
     @overload
@@ -293,14 +368,18 @@ class Client:
     async def call(self, method: str, *args: Any, **kwargs: Any) -> Any: ...
 
     async def call(self, method: Method[..., Any] | str, *args: Any, **kwargs: Any) -> Any:
-        """Call a state machine of your own: ``await db.call(Counter.add, 3)``; what the method returned.
+        """Call a method of a user-defined state machine, as in ``await db.call(Counter.add, 3)``.
 
         Args:
-            method: A command or query of the class, or a name such as ``"counter.add"``.
-            args: Its arguments.
-            kwargs: The same by name.
+            method: A command or query of the class, or its name, such as ``"counter.add"``.
+            args: The method's positional arguments.
+            kwargs: The method's keyword arguments.
+
+        Returns:
+            The method's return value: of its declared type, or as decoded JSON if ``method`` is a name.
 
         Raises:
-            Rejected: The method raised, or cannot be called so; nothing has changed.
+            Rejected: The method raised an exception, or the call is invalid. The state is unchanged.
+            OutcomeUnknown: The command may or may not have been applied.
         """
         return await call_machine(self._client, method, args, kwargs)

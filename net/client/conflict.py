@@ -1,4 +1,4 @@
-"""Writes that depend on what others did not do meanwhile."""
+"""Conditional and fenced writes."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ __all__ = ["Conflict", "write_if"]
 
 
 class Conflict(Rejected):
-    """Somebody else was first: what the write depended on is not so any more, and nothing was done.
+    """A conditional write was not applied, because another client changed what it depended on.
 
     Example::
 
         try:
             await db.put("leader", "me", if_revision=0)
         except tercet.Conflict:
-            print(await db.get("leader"), "was first")
+            print(await db.get("leader"), "is already the leader")
     """
 
 
@@ -34,11 +34,11 @@ async def write_if(
     *,
     idempotent: bool = False,
 ) -> int:
-    """Do ``operations`` if all conditions hold; the revision, or 0 when they do not.
+    """Apply ``operations`` if all conditions are true. Return the revision, or 0 if a condition is false.
 
     Raises:
-        Conflict: ``held`` is not held any more.
-        Rejected: There are more conditions or operations than a member takes (``--max-txn-ops``).
+        Conflict: ``held`` is no longer held. Nothing was written.
+        Rejected: The conditions or operations exceed ``--max-txn-ops``.
     """
     if held is None:
         done = await client.txn(conditions, operations, idempotent=idempotent)
@@ -51,5 +51,5 @@ async def write_if(
     [found] = done.responses
     assert isinstance(found, GetResult)
     if not any(map(owned_key(held).matches, found.kvs)):
-        raise Conflict(f"{decode(held.key)!r} is not held at revision {held.revision} any more")
+        raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
     return 0

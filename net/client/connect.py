@@ -1,4 +1,4 @@
-"""From an address to a ``Client``, in whichever world the caller lives."""
+"""``connect``: create a ``Client`` for a real or a simulated cluster."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def connect(
     key: str = "",
     world: World | None = None,
 ) -> Client:
-    """Connect to a cluster, for ``async with``, on Trio or asyncio.
+    """Create a client for a cluster, to be used in ``async with`` on Trio or asyncio.
 
     Example::
 
@@ -31,19 +31,26 @@ def connect(
             await db.put("greeting", "hello")
 
     Args:
-        endpoints: Any of its members, such as ``localhost:2379`` or ``https://10.0.0.1:2379``; several may
-            stand in one text, with commas between. None: those of ``ETCDCTL_ENDPOINTS``, or else
-            ``localhost:2379``.
-        timeout: Seconds that a call may take, > 0.
-        user: For a cluster with users.
-        password: The user's.
-        cacert: File of the authorities to trust, PEM; "": the system's.
-        cert: File of this client's certificate, for a cluster that asks for one.
-        key: File of its private key.
-        world: The machine to run on. None: this one, or the simulated one that the caller runs in.
+        endpoints: Addresses of members, such as ``localhost:2379`` or ``https://10.0.0.1:2379``. One string
+            may list several, separated by commas. The default is ``ETCDCTL_ENDPOINTS``, or ``localhost:2379``
+            if that is not set.
+        timeout: The timeout of each request in seconds, > 0.
+        user: The user name, if the cluster has authentication enabled.
+        password: The user's password.
+        cacert: Path of a PEM file with the CA certificates to trust; "": the system's CAs.
+        cert: Path of the client certificate, if the cluster requires one.
+        key: Path of the client certificate's private key.
+        world: The host environment (clock, network). None: the simulated host that the caller runs on, or
+            else the real host.
+
+    Returns:
+        The client, which must be entered before it is used.
+
+    Raises:
+        ValueError: ``timeout`` is not positive.
     """
     if timeout <= 0:
-        raise ValueError(f"need a timeout > 0 seconds, got {timeout}")
+        raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
     if world is None:
         world = CURRENT_WORLD.get(None) or quiet_world("client")
     given = ",".join(endpoints) or world.environment.get("ETCDCTL_ENDPOINTS") or DEFAULT_ENDPOINT

@@ -1,7 +1,7 @@
-"""A member inside of the caller's own program, and a client that reaches it without a connection.
+"""An embedded member: a cluster member that runs inside the application, with an in-process client.
 
-It is the member that ``tercet`` runs as a process, started by the same function with the same flags. What
-belongs to a process (signals, the garbage collector, its exit status) stays the program's own.
+It is started by the same function and with the same flags as the ``tercet`` process. The application keeps
+control of process-wide state: signals, the garbage collector and the exit status.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ __all__ = ["MemberStopped", "member"]
 
 
 class MemberStopped(TercetError):
-    """The member in this program could not start, or had to stop; the text says why, and what helps.
+    """The embedded member failed to start or had to stop. The message gives the cause and the next step.
 
-    A body that was under way was cancelled: what it had asked for may have been done, or may still be. The
-    member's data is whole, and it goes on from there when it is started again.
+    If the body was running, it was cancelled; its pending writes may have been applied or may still be
+    applied. The member's data is intact, and the member resumes from it when it is restarted.
 
     Example::
 
         try:
-            async with tercet.member("n1", data_dir="n1.data") as own:
-                await own.put("greeting", "hello")
+            async with tercet.member("n1", data_dir="n1.data") as db:
+                await db.put("greeting", "hello")
         except tercet.MemberStopped as error:
-            print(error)  # such as: listen tcp 127.0.0.1:2380: bind: address already in use
+            print(error)  # for example: listen tcp 127.0.0.1:2380: bind: address already in use
     """
 
 
@@ -61,12 +61,14 @@ async def member(
     password: str = "",
     **flags: object,
 ) -> AsyncIterator[Client]:
-    """Run a member of a cluster in this program, for ``async with``, on Trio; gives a client of its own.
+    """Run a cluster member inside this program during an ``async with`` block. Requires Trio.
 
-    The body begins when the member has caught up with a leader, and in a new cluster with ``machines`` when
-    all members have started; only ``trio.fail_after`` bounds the wait. When the body ends, the member stops.
-    Others reach the member on its ports meanwhile, as any other. It shares the program's only loop: who
-    blocks that for an election timeout makes the others elect another leader.
+    The body starts once the member has caught up with a leader. In a new cluster with ``machines``, it also
+    waits until all members have started. The wait has no timeout; use ``trio.fail_after`` to set one. The
+    member stops when the body exits.
+
+    The member serves peers and other clients on its ports as usual. It shares the program's event loop:
+    blocking the loop for an election timeout makes the other members elect a new leader.
 
     Example::
 
@@ -82,24 +84,29 @@ async def member(
             assert await db.call(Counter.add, 1) == 1
 
     Args:
-        name: Unique in the cluster.
-        machines: State machines that the cluster's members have.
-        timeout: Seconds that a call may take, > 0.
-        user: For a cluster with users.
-        password: The user's.
-        flags: Those of ``tercet --help``, which are etcd's, as in ``data_dir="n1.data"``; lists may be given
-            as such. Where ``initial_cluster`` says where this member is, it listens there for the others.
-            Only what is worth a warning is logged, unless ``log_level`` says otherwise.
+        name: The member's name, unique within the cluster.
+        machines: The state machine classes that the cluster's members run.
+        timeout: The timeout of each request in seconds, > 0.
+        user: The user name, if the cluster has authentication enabled.
+        password: The user's password.
+        flags: etcd's flags, as listed by ``tercet --help``, for example ``data_dir="n1.data"``. A flag with
+            several values accepts a list. The peer URLs default to this member's entry in
+            ``initial_cluster``, and ``log_level`` defaults to ``"warn"``.
+
+    Yields:
+        A ``Client`` that calls this member directly, without a network connection.
 
     Raises:
-        MemberStopped: It could not start, had to stop, or was removed from the cluster.
-        ValueError: A flag is wrong, or two contradict each other.
-        RuntimeError: The caller does not run on Trio.
+        MemberStopped: The member failed to start, had to stop, or was removed from the cluster.
+        ValueError: A flag is invalid, or two flags conflict.
+        RuntimeError: The caller is not running on Trio.
     """
     if not trio.lowlevel.in_trio_run():
-        raise RuntimeError("a member runs in programs on Trio: start `tercet` beside this one, and connect")
+        raise RuntimeError(
+            "an embedded member requires Trio; run `tercet` as a separate process and connect to it"
+        )
     if timeout <= 0:
-        raise ValueError(f"need a timeout > 0 seconds, got {timeout}")
+        raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
     here = CURRENT_WORLD.get(None)
     own = _open({"name": name, "log_level": "warn", **flags}, tuple(map(definition_of, machines)), here)
     with log_stuck_calls(own.world.probe) if own.config.machines and here is None else nullcontext():
@@ -114,19 +121,19 @@ async def member(
                     yield db
                 except Exception as error:
                     if running.node.is_ending and _is_answer(error):
-                        await trio.sleep_forever()  # until the member has ended, which says why
+                        await trio.sleep_forever()  # the member's task is about to raise the real cause
                     raise
 
 
 def _is_answer(error: Exception) -> bool:
-    """A call of the client ended in it, or several did."""
+    """Return whether ``error`` is a client error, or a group that contains only client errors."""
     return isinstance(error, TercetError) or (
         isinstance(error, ExceptionGroup) and error.split(TercetError)[1] is None
     )
 
 
 def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: World | None) -> _Own:
-    """Read the flags, and make what is to run; ``world`` None: on this machine."""
+    """Parse the flags and create the member without starting it. ``world`` None: the real host."""
     words = _command_line(flags)
     startup = parse(words, {})
     config = replace(startup.config, machines=(*machines, *find_machines(startup.machines)))
@@ -135,7 +142,7 @@ def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: Wor
     except OSError as problem:
         raise MemberStopped(describe(problem)) from problem
     if startup.show or starts_as_proxy(world, config):
-        raise ValueError(f"these flags start no member: {shlex.join(words)}")
+        raise ValueError(f"these flags do not start a member: {shlex.join(words)}")
     for warning in startup.warnings:
         world.probe.log("warn", warning)
     seed = config.seed or world.rng.stream("member").getrandbits(56) | 1
@@ -143,7 +150,7 @@ def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: Wor
 
 
 def _command_line(flags: dict[str, object]) -> list[str]:
-    """The flags as ``tercet`` takes them, with what follows from others."""
+    """Convert keyword flags to command-line arguments, and derive defaults for the URL flags."""
     texts = {flag: _text(value) for flag, value in flags.items() if value is not None}
     places = [part.strip().partition("=") for part in texts.get("initial_cluster", "").split(",")]
     own = [url for one, _, url in places if one == texts["name"]]
@@ -165,7 +172,7 @@ def _text(value: object) -> str:
 
 
 class _Own:
-    """The member while it runs."""
+    """The lifecycle of an embedded member."""
 
     def __init__(self, world: World, config: MemberConfig, words: list[str]) -> None:
         self.world = world
@@ -173,7 +180,7 @@ class _Own:
         self._words = words
         self._running: RunningMember | None = None
         self._ready = trio.Event()
-        #: A new cluster's machines can be called once all its members have come.
+        #: In a new cluster, state machines can be called only after all members have started.
         self._waits_for_all = bool(config.machines) and not world.disk.exists(config.log_folder)
 
     async def begun(self) -> RunningMember:
@@ -184,7 +191,7 @@ class _Own:
         return self._running
 
     def started(self, value: RunningMember | None = None) -> None:
-        """See ``trio.TaskStatus``."""
+        """Implement ``trio.TaskStatus.started``."""
         assert value is not None
         self._running = value
         value.node.on_members.append(self._look)
@@ -198,15 +205,15 @@ class _Own:
             self._ready.set()
 
     async def run(self) -> None:
-        """Run until cancelled; ends in ``MemberStopped`` otherwise."""
+        """Run the member until cancelled. Raise ``MemberStopped`` if it stops for any other reason."""
         try:
             await run_member(self.world, self.config, task_status=self)
         except (OSError, TercetError) as problem:
             steps = way_out(problem, self.world.disk, self.config, command, self._words)
             raise MemberStopped("\n".join(filter(None, (describe(problem), steps)))) from problem
         finally:
-            gc.unfreeze()  # ``storage.collector`` has hidden what the member held, which can go now
+            gc.unfreeze()  # let the member's objects, frozen by ``storage.gc_freeze``, be collected
         raise MemberStopped(
-            f"{self.config.name} was removed from the cluster. Its data in {self.config.data_dir} is of no "
-            "use any more: remove it before a new member begins there"
+            f"{self.config.name} was removed from the cluster. Its data in {self.config.data_dir} is "
+            "obsolete: delete it before starting a new member there"
         )

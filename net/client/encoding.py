@@ -1,7 +1,7 @@
-"""Text and bytes: who asks in text is answered in text, who asks in bytes in bytes.
+"""Conversion between ``str`` and stored bytes. Results have the same type as the key in the request.
 
-Text is UTF-8. Bytes that are none come as lone surrogates, as file names do in Python, and go back
-unchanged.
+Strings are encoded as UTF-8. Invalid bytes are decoded to lone surrogates (``surrogateescape``, as for file
+names in Python), so they round-trip unchanged.
 """
 
 from __future__ import annotations
@@ -13,40 +13,40 @@ from .rpc.prefix import prefix_end
 
 __all__ = ["Reader", "Span", "below", "decode", "encode", "reader_of", "span_of"]
 
-#: Makes text or bytes of what the cluster stores, as the question was.
+#: Converts stored bytes to the type that the caller used: ``str`` or ``bytes``.
 Reader = Callable[[bytes], AnyStr]
-#: A key and where its range ends; b"" for the key alone.
+#: A key and the end of its range; an empty end selects only that key.
 Span = tuple[bytes, bytes]
 
 
 def encode(text: str | bytes) -> bytes:
-    """The bytes that are stored; ``TypeError`` for anything else than text or bytes."""
+    """Return the bytes to store. Raise ``TypeError`` unless ``text`` is ``str`` or ``bytes``."""
     if isinstance(text, str):
         return text.encode("utf-8", "surrogateescape")
     if isinstance(text, bytes):
         return text
-    raise TypeError(f"need text or bytes, got {text!r}: make it one of them first, as by json.dumps")
+    raise TypeError(f"expected str or bytes, got {text!r}; serialize it first, for example with json.dumps")
 
 
 def decode(data: bytes) -> str:
-    """Text of stored bytes."""
+    """Decode stored bytes to a string."""
     return data.decode("utf-8", "surrogateescape")
 
 
 def reader_of(question: AnyStr) -> Reader[AnyStr]:
-    """What makes answers of the question's own type."""
+    """Return the function that converts stored bytes to the type of ``question``."""
     return cast("Reader[AnyStr]", decode if isinstance(question, str) else bytes)
 
 
 def span_of(key: AnyStr | None, prefix: AnyStr | None) -> tuple[Span, Reader[AnyStr]]:
-    """The range of one key, or of all that begin with ``prefix``, and what reads its answers."""
+    """Return the range for one key or for a prefix, and the decoder for its results."""
     given = key if prefix is None else prefix
     if given is None or (key is not None and prefix is not None):
-        raise TypeError(f"need either a key or prefix=..., got key={key!r} and prefix={prefix!r}")
+        raise TypeError(f"pass either a key or prefix=..., got key={key!r} and prefix={prefix!r}")
     return (encode(given), b"") if prefix is None else below(given), reader_of(given)
 
 
 def below(prefix: str | bytes) -> Span:
-    """The range of all keys that begin with ``prefix``."""
+    """Return the range of all keys that start with ``prefix``."""
     data = encode(prefix)
     return data or b"\0", prefix_end(data)

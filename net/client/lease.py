@@ -1,4 +1,6 @@
-"""A lease as a scope: its body runs only while the lease lives, and its keys go when the body ends."""
+"""Scoped leases: the body runs only while the lease is alive, and the lease is revoked when the body
+exits.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ __all__ = ["Lease", "LeaseLost", "hold_by_lease", "open_lease"]
 
 Gain = TypeVar("Gain")
 
-#: How long the end of a scope may take to tell the cluster; the lease ends by itself otherwise.
+#: Timeout for revoking the lease at exit. If it passes, the lease is left to expire.
 GOODBYE_SECONDS = 1.0
 
 
@@ -43,13 +45,17 @@ class LeaseLost(OutcomeUnknown):
 
 
 class Lease:
-    """A lease that is alive; give it to ``put`` for keys that shall go with it.
+    """A live lease, yielded by ``Client.lease``. Pass it to ``put`` to delete a key when the lease ends.
 
     Example::
 
         async with db.lease(ttl=5) as lease:
-            await db.put("here", "I am", lease=lease)
-        assert await db.get("here") is None
+            await db.put("workers/1", "alive", lease=lease)
+        assert await db.get("workers/1") is None
+
+    Attributes:
+        id: The lease ID.
+        ttl: The granted time to live in seconds, which may exceed the requested one.
     """
 
     def __init__(self, lease_id: int, ttl: int, clock: Clock, alive: KeepAlive) -> None:
@@ -63,7 +69,7 @@ class Lease:
 
     @property
     def remaining(self) -> float:
-        """Seconds that it surely lives from now on if nothing renews it; 0 when it was lost."""
+        """The seconds for which the lease stays valid even without a renewal; 0 if it was lost."""
         if self._alive.lost.is_set():
             return 0.0
         return max(0.0, self._alive.alive_until - self._clock.monotonic())
@@ -73,7 +79,7 @@ class Lease:
 async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
     """Grant a lease and keep it alive while the body runs; see ``Client.lease``."""
     if not isinstance(ttl, int) or ttl < 1:
-        raise ValueError(f"need a ttl of whole seconds >= 1, got {ttl!r}")
+        raise ValueError(f"ttl must be a whole number of seconds >= 1, got {ttl!r}")
     clock = client.world.clock
     await client.wait_for_application()
     asked_at = clock.monotonic()
@@ -99,15 +105,15 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
 async def hold_by_lease(
     client: RpcClient, ttl: int, gain: Callable[[Lease], Awaitable[Gain]], until: float = inf
 ) -> AsyncIterator[Gain]:
-    """Hold while the body runs what ``gain`` waits for with a lease.
+    """Acquire a resource under a lease, and hold it while the body runs.
 
-    Whoever only waits has lost nothing when the lease is lost: it goes on with another one.
+    If the lease is lost before the resource is acquired, the acquisition is retried with a new lease.
 
     Args:
-        client: Entered.
-        ttl: The lease's, in seconds.
-        gain: Returns once it is held; cancelled when the lease is lost.
-        until: On the client's monotonic clock; no new lease is asked for after that.
+        client: An entered client.
+        ttl: The lease's TTL in seconds.
+        gain: Acquires the resource and returns it. It is cancelled if the lease is lost.
+        until: The deadline for requesting a new lease, on the client's monotonic clock.
     """
     clock = client.world.clock
     lease: Lease | None = None
@@ -120,7 +126,7 @@ async def hold_by_lease(
                 yield found
             return
         except (OutcomeUnknown, Unreachable, RpcRejected) as error:
-            refused = isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND  # somebody may revoke it
+            refused = isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND  # not found: it was revoked
             if refused or gained or lease is None or clock.monotonic() >= until:
                 raise
             await clock.sleep(RETRY_SECONDS)

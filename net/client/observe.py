@@ -1,4 +1,4 @@
-"""Following something that is made of keys: how it is now, and again each time that it has changed."""
+"""Observe a state derived from a key range: read it, and read it again whenever the range changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ View = TypeVar("View")
 
 
 class Observer(Generic[View]):
-    """The present state and each later one, for ``async for``.
+    """An async iterator that yields the current state of a key range, and then each new state.
+
+    ``Client.views``, ``Election.leaders`` and ``Registry.changes`` return observers.
 
     A slow reader skips intermediate states, but never the latest one. While the cluster is unreachable the
     iterator waits. It reads the state again after every reconnect, so it follows a cluster that was restored
@@ -28,15 +30,15 @@ class Observer(Generic[View]):
 
     Example::
 
-        await db.put("settings/colour", "blue")
+        await db.put("settings/color", "blue")
         async for settings in db.views(prefix="settings/"):
-            assert settings == {"settings/colour": "blue"}
-            break  # or go on: each time that they have changed
+            assert settings == {"settings/color": "blue"}
+            break  # without this, the loop runs again after each change
 
     Args:
-        client: Entered.
-        span: The keys that it is made of.
-        look: Reads the state and tells its revision.
+        client: An entered client.
+        span: The key range that the state is derived from.
+        look: Reads the state and returns it with its revision.
     """
 
     def __init__(
@@ -45,7 +47,7 @@ class Observer(Generic[View]):
         self._client = client
         self._span = span
         self._look = look
-        self._last: list[View] = []  # what was told, if anything
+        self._last: list[View] = []  # the last state returned; empty before the first
         #: The revision of the last read and the connection that was current before it; None: read again.
         self._read_at: tuple[int, GrpcChannel] | None = None
 

@@ -1,4 +1,4 @@
-"""Calling the state machines that users have written: arguments as JSON, answers in the declared type."""
+"""Calls to user-defined state machines: encode the arguments as JSON and decode the result."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ __all__ = ["call_machine"]
 async def call_machine(
     client: RpcClient, method: Method[..., Any] | str, args: Sequence[Any], named: Mapping[str, Any]
 ) -> Any:
-    """Call a method, given as such or as ``machine.method``; what it returned."""
+    """Call a method, given as an object or as ``machine.method``, and return its result."""
     if isinstance(method, Method):
-        if named:  # by name, then all of them; a call that cannot be is a TypeError here and now
+        if named:  # pass all arguments by name; invalid ones raise TypeError before anything is sent
             named, args = _bound(method, args, named), ()
         arguments = msgspec.json.encode(named or args).decode()
         read = _reader(method.function)
@@ -33,12 +33,12 @@ async def call_machine(
     elif isinstance(method, str) and "." in method:
         name, _, name_of_method = method.partition(".")
         if args and named:
-            raise TypeError(f"{method}: give either all arguments by name, or none")
+            raise TypeError(f"{method}: pass the arguments either all by name or all by position")
         read = msgspec.json.decode
         arguments = msgspec.json.encode(named or args).decode()
         request = rpc.CallRequest(machine=name, method=name_of_method, arguments=arguments)
     else:
-        raise TypeError(f"need a command or query such as Counter.add, or its name, got {method!r}")
+        raise TypeError(f"expected a command or query such as Counter.add, or its name, got {method!r}")
     answer = await client.call(
         CALL, request, rpc.CallResponse.FromString, idempotent=isinstance(method, Method)
     )
@@ -46,7 +46,7 @@ async def call_machine(
 
 
 def _bound(method: Method[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> Mapping[str, Any]:
-    """All arguments by name; ``TypeError`` when the method does not take them."""
+    """Return all arguments by name. Raise ``TypeError`` if they do not match the method's signature."""
     try:
         found = signature(method.function).bind(None, *args, **named).arguments
     except TypeError as problem:
@@ -56,5 +56,5 @@ def _bound(method: Method[..., Any], args: Sequence[Any], named: Mapping[str, An
 
 @cache
 def _reader(function: Callable[..., Any]) -> Callable[[str], Any]:
-    """What reads the result."""
+    """Return a JSON decoder for the function's declared return type."""
     return msgspec.json.Decoder(get_type_hints(function).get("return", Any)).decode

@@ -1,7 +1,7 @@
-"""Optimistic transactions: a function that reads and writes, tried until nobody came between.
+"""Optimistic transactions: run a function that reads and writes keys, and retry it on conflict.
 
-The function reads what it likes and says what shall be written. Its reads are as of one revision. What it
-wrote is committed only if none of what it read has changed since; else the function runs again.
+All reads use one revision, and writes are buffered. The writes are committed only if no key or range that was
+read has changed since that revision; otherwise the function runs again.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ __all__ = ["Transaction", "run_transaction"]
 
 Result = TypeVar("Result")
 ATTEMPTS_MAX: Final = 100
-#: Between two attempts; from one millisecond on.
+#: Upper limit of the exponential backoff between attempts, which starts at 1 ms.
 PAUSE_SECONDS_MAX: Final = 0.05
 
 
 class Transaction:
-    """What a function that ``Client.transaction`` runs sees of the cluster.
+    """One attempt of an optimistic transaction, passed to the function given to ``Client.transaction``.
+
+    Reads come from a snapshot at the revision of the first read. Writes are buffered until the function
+    returns.
 
     Example::
 
@@ -45,12 +48,12 @@ class Transaction:
     def __init__(self, client: RpcClient, held: LockHandle | None) -> None:
         self._client = client
         self._held = held
-        self._revision = 0  # of all reads; 0: nothing was read yet
+        self._revision = 0  # the snapshot revision; 0 before the first read
         self._seen: dict[tuple[bytes, bytes], GetResult] = {}
         self._writes: dict[bytes, Operation] = {}
 
     async def get(self, key: AnyStr) -> AnyStr | None:
-        """The value of a key, as this transaction has written it or else as it was when it began."""
+        """Return the value of a key, or None if it does not exist. Buffered writes are visible."""
         data = encode(key)
         written = self._writes.get(data)
         if isinstance(written, Put):
@@ -61,18 +64,18 @@ class Transaction:
         return reader_of(key)(found.kvs[0].value) if found.kvs else None
 
     async def range(self, *, prefix: AnyStr) -> Listing[AnyStr]:
-        """All keys that begin with ``prefix``, as they were when the transaction began."""
+        """Return all keys with ``prefix`` in the transaction's snapshot. Buffered writes are not visible."""
         (start, end), read = span_of(None, prefix)
         found = await self._read(start, end)
         return Listing(tuple(key_value_of(row, read) for row in found.kvs), self._revision, False)
 
     def put(self, key: str | bytes, value: str | bytes, *, lease: Lease | None = None) -> None:
-        """Set a key when the transaction is committed."""
+        """Set a key when the transaction commits, optionally attached to ``lease``."""
         data = encode(key)
         self._writes[data] = Put(data, encode(value), lease.id if lease is not None else 0)
 
     def delete(self, key: str | bytes) -> None:
-        """Delete a key when the transaction is committed."""
+        """Delete a key when the transaction commits."""
         data = encode(key)
         self._writes[data] = Delete(data)
 
@@ -85,18 +88,23 @@ class Transaction:
         return found
 
     async def commit(self) -> bool:
-        """Write everything if nothing that was read has changed. False: it has.
+        """Apply the buffered writes unless a key that was read has changed.
+
+        ``Client.transaction`` calls this after the function returns.
+
+        Returns:
+            True if the transaction committed, False if it conflicted and wrote nothing.
 
         Raises:
-            Conflict: What the caller had to hold is not his any more.
+            Conflict: The transaction's ``held`` was lost. Nothing was written.
         """
         if not self._writes:
-            return True  # all reads are of one revision
+            return True  # read-only: all reads used one revision
         compares = [compare for span, found in self._seen.items() for compare in self._unchanged(span, found)]
         return await write_if(self._client, compares, list(self._writes.values()), self._held) > 0
 
     def _unchanged(self, span: tuple[bytes, bytes], found: GetResult) -> list[Compare]:
-        """Conditions that a range is as it was seen: the same keys, and no new or newer one."""
+        """Return the conditions that no key in the range was created, modified or deleted since the read."""
         start, end = span
         same = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in found.kvs]
         if not end:
@@ -107,24 +115,24 @@ class Transaction:
 async def run_transaction(
     client: RpcClient, function: Callable[[Transaction], Awaitable[Result]], held: LockHandle | None
 ) -> Result:
-    """Run ``function`` until nobody has changed what it read; see ``Client.transaction``."""
+    """Run ``function`` until it commits without a conflict; see ``Client.transaction``."""
     clock, chance = client.world.clock, client.world.rng.stream("transactions")
     for attempt in range(ATTEMPTS_MAX):
         transaction = Transaction(client, held)
         try:
             running = function(transaction)
             if not isawaitable(running):
-                raise TypeError(f"need an async function of the transaction, and {function!r} is none")
+                raise TypeError(f"expected an async function that takes the transaction, got {function!r}")
             result = await running
             if await transaction.commit():
                 return result
         except RpcError as error:
             if error == TOO_MANY_OPERATIONS:
                 raise Rejected(
-                    f"{error}: each key that a transaction has read or writes counts, and members take 128 "
-                    "(--max-txn-ops); read fewer, or one key that all who write change, too"
+                    f"{error}: every key that a transaction reads or writes counts toward --max-txn-ops "
+                    "(default 128); read fewer keys, or read one key that every writer also updates"
                 ) from error
-            if error != COMPACTED:  # what it began with was forgotten while it went on
+            if error != COMPACTED:  # retry if the snapshot revision was compacted
                 raise
         await clock.sleep(chance.random() * min(PAUSE_SECONDS_MAX, 0.001 * 2**attempt))
-    raise Conflict(f"others changed what the transaction had read, {ATTEMPTS_MAX} times in a row")
+    raise Conflict(f"the transaction conflicted with concurrent writes {ATTEMPTS_MAX} times in a row")

@@ -1,4 +1,4 @@
-"""Transactions that read as what they do: keys with conditions on them, and operations."""
+"""A builder for the conditions and operations of ``Client.txn``."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ __all__ = ["Key", "TxnOp", "TxnResult", "run_txn"]
 
 
 class TxnOp(NamedTuple):
-    """An operation of a transaction, and what makes its result."""
+    """An operation in a transaction, with the decoder for its result."""
 
     operation: Operation
     read: Reader[Any]
 
 
 class _Field:
-    """Something of a key that can be compared; with ``==`` and its sisters it makes a condition."""
+    """A field of a key. Comparing it with ``==``, ``!=``, ``<`` or ``>`` builds a condition."""
 
     __slots__ = ("_key", "_name")
     __hash__ = None  # type: ignore[assignment]
@@ -35,7 +35,7 @@ class _Field:
         if self._name == "value":
             wanted = encode(wanted)  # type: ignore[arg-type]
         elif not isinstance(wanted, int):
-            raise TypeError(f"need a number to compare {self._name} with, got {wanted!r}")
+            raise TypeError(f"{self._name} must be compared with an integer, got {wanted!r}")
         return Compare(self._name, self._key, relation, wanted)
 
     def __eq__(self, wanted: object) -> Compare:  # type: ignore[override]
@@ -52,12 +52,18 @@ class _Field:
 
 
 class Key(Generic[AnyStr]):
-    """A key in a transaction: conditions on it, and what to do with it.
+    """A builder for the conditions and operations on one key in ``Client.txn``.
+
+    Compare ``value``, ``version``, ``create_revision`` or ``mod_revision`` using ``==``, ``!=``, ``<`` or
+    ``>`` to build a condition.
 
     Example::
 
         door, visitors = tercet.Key("door"), tercet.Key("visitors")
         await db.txn(when=[door.value == "open", visitors.missing], then=[visitors.put("1")])
+
+    Args:
+        name: The key. Results of ``get`` have the same type, ``str`` or ``bytes``.
     """
 
     def __init__(self, name: AnyStr) -> None:
@@ -66,61 +72,65 @@ class Key(Generic[AnyStr]):
 
     @property
     def value(self) -> _Field:
-        """Text or bytes. A key that is not there has none: every condition on it fails."""
+        """The key's value. If the key does not exist, every comparison is false."""
         return _Field(self._name, "value")
 
     @property
     def version(self) -> _Field:
-        """How often it was put since it came to be; 0: it is not there."""
+        """The number of writes since the key was created; 0 if it does not exist."""
         return _Field(self._name, "version")
 
     @property
     def create_revision(self) -> _Field:
-        """When it came to be; 0: it is not there."""
+        """The revision at which the key was created; 0 if it does not exist."""
         return _Field(self._name, "create_revision")
 
     @property
     def mod_revision(self) -> _Field:
-        """When it was last put; 0: it is not there."""
+        """The revision at which the key was last modified; 0 if it does not exist."""
         return _Field(self._name, "mod_revision")
 
     @property
     def exists(self) -> Compare:
-        """The condition that it is there."""
+        """The condition that the key exists."""
         return self.version > 0
 
     @property
     def missing(self) -> Compare:
-        """The condition that it is not there."""
+        """The condition that the key does not exist."""
         return self.version == 0
 
     def put(self, value: str | bytes, *, lease: Lease | None = None) -> TxnOp:
-        """Set it."""
+        """Return an operation that sets the key, optionally attached to ``lease``. Its result is None."""
         return TxnOp(Put(self._name, encode(value), lease.id if lease is not None else 0), self._read)
 
     def get(self) -> TxnOp:
-        """Read it: the result is a ``KeyValue``, or None when it is not there."""
+        """Return an operation that reads the key. Its result is a ``KeyValue``, or None for a missing key."""
         return TxnOp(Get(self._name), self._read)
 
     def delete(self) -> TxnOp:
-        """Delete it: the result is how many there were, 0 or 1."""
+        """Return an operation that deletes the key. Its result is the number of keys deleted, 0 or 1."""
         return TxnOp(Delete(self._name), self._read)
 
 
 class TxnResult:
-    """How a transaction went; true when all conditions held.
+    """The result of ``Client.txn``. It is truthy if all conditions were true.
 
     Example::
 
         greeting = tercet.Key("greeting")
-        outcome = await db.txn(when=[greeting.missing], then=[greeting.put("hello"), greeting.get()])
-        assert outcome and outcome.results[1].value == "hello"
+        result = await db.txn(when=[greeting.missing], then=[greeting.put("hello"), greeting.get()])
+        assert result and result.results[1].value == "hello"
+
+    Attributes:
+        succeeded: True if the ``then`` branch ran, False if the ``otherwise`` branch ran.
+        revision: The cluster's revision after the transaction.
+        results: One result for each operation of the branch that ran; see ``Key``.
     """
 
     def __init__(self, succeeded: bool, revision: int, results: tuple[Any, ...]) -> None:
         self.succeeded = succeeded
         self.revision = revision
-        #: One for each operation of the side that was done; None for a put.
         self.results = results
 
     def __bool__(self) -> bool:
@@ -134,13 +144,13 @@ class TxnResult:
 async def run_txn(
     client: RpcClient, when: Sequence[Compare], then: Sequence[TxnOp], otherwise: Sequence[TxnOp]
 ) -> TxnResult:
-    """One transaction; see ``Client.txn``."""
+    """Run one transaction; see ``Client.txn``."""
     for condition in when:
         if not isinstance(condition, Compare):
-            raise TypeError(f"need conditions such as Key('a').value == '1', got {condition!r}")
+            raise TypeError(f"expected a condition such as Key('a').value == '1', got {condition!r}")
     for step in (*then, *otherwise):
         if not isinstance(step, TxnOp):
-            raise TypeError(f"need operations such as Key('a').put('1'), got {step!r}")
+            raise TypeError(f"expected an operation such as Key('a').put('1'), got {step!r}")
     done = await client.txn(when, [step.operation for step in then], [step.operation for step in otherwise])
     steps = then if done.succeeded else otherwise
     results = tuple(_result(result, step.read) for result, step in zip(done.responses, steps, strict=True))

@@ -1,4 +1,4 @@
-"""What the cluster answers, in the questioner's own type: ``str`` or ``bytes``."""
+"""Result types of the public API, generic over ``str`` and ``bytes``."""
 
 from __future__ import annotations
 
@@ -14,43 +14,55 @@ __all__ = ["Event", "KeyValue", "Listing", "event_of", "key_value_of"]
 
 
 class KeyValue(msgspec.Struct, Generic[AnyStr], frozen=True):
-    """A key as it was at some revision. The names are etcd's.
+    """A key with its value and metadata at some revision. The field names are etcd's.
 
     Example::
 
         await db.put("greeting", "hello")
         entry = await db.entry("greeting")
         assert entry.value == "hello" and entry.version == 1
+
+    Attributes:
+        key: The key.
+        value: The value.
+        create_revision: The revision at which the key was created.
+        mod_revision: The revision at which the key was last modified.
+        version: The number of writes since the key was created, starting at 1.
+        lease: The ID of the lease that the key is attached to; 0: none.
     """
 
     key: AnyStr
     value: AnyStr
-    create_revision: int  # when it came to be
-    mod_revision: int  # when it was last put
-    version: int  # how often it was put since it came to be
-    lease: int  # the lease that it goes with; 0: none
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
 
 
 class Event(msgspec.Struct, Generic[AnyStr], frozen=True):
-    """One change of one key.
+    """One change to one key, delivered by a watch.
 
     Example::
 
         async for event in db.watch("greeting", since=await db.put("greeting", "hello") - 1):
             assert event.created and event.value == "hello"
             break
+
+    Attributes:
+        key: The key that changed.
+        value: The new value, or None if the key was deleted.
+        revision: The revision of the change.
+        created: True if this change created the key.
     """
 
     key: AnyStr
-    value: AnyStr | None  # None: it was deleted
-    revision: int  # when
-    created: bool  # the key was not there before
+    value: AnyStr | None
+    revision: int
+    created: bool
 
 
 class Listing(Sequence[KeyValue[AnyStr]]):
-    """Keys with their values in order of the keys, as they were at ``revision``.
-
-    ``more``: there were others, beyond the limit that was asked for.
+    """The result of a range read: a sequence of ``KeyValue``, sorted by key.
 
     Example::
 
@@ -58,6 +70,10 @@ class Listing(Sequence[KeyValue[AnyStr]]):
         jobs = await db.range(prefix="jobs/")
         assert jobs.as_dict() == {"jobs/1": "new"}
         assert [job.key for job in jobs] == ["jobs/1"]
+
+    Attributes:
+        revision: The revision at which the keys were read.
+        more: True if the range has more keys than ``limit`` allowed.
     """
 
     __slots__ = ("_rows", "more", "revision")
@@ -86,12 +102,12 @@ class Listing(Sequence[KeyValue[AnyStr]]):
         return f"<{self.as_dict()!r} at revision {self.revision}>"
 
     def as_dict(self) -> dict[AnyStr, AnyStr]:
-        """Values by their keys."""
+        """Return a dictionary that maps each key to its value."""
         return {row.key: row.value for row in self._rows}
 
 
 def key_value_of(stored: values.KeyValue, read: Reader[AnyStr]) -> KeyValue[AnyStr]:
-    """A stored record in the questioner's type."""
+    """Convert a stored key-value pair to the caller's string type."""
     return KeyValue(
         read(stored.key),
         read(stored.value),
@@ -103,7 +119,7 @@ def key_value_of(stored: values.KeyValue, read: Reader[AnyStr]) -> KeyValue[AnyS
 
 
 def event_of(stored: values.Event, read: Reader[AnyStr]) -> Event[AnyStr]:
-    """A change in the questioner's type."""
+    """Convert a watch event to the caller's string type."""
     kv = stored.kv
     value = None if stored.kind == "delete" else read(kv.value)
     return Event(read(kv.key), value, kv.mod_revision, kv.version == 1)

@@ -1,4 +1,4 @@
-"""Watching keys: every change once, in order, for as long as somebody asks."""
+"""``WatchStream``: the changes to a key range, each delivered exactly once and in order."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ __all__ = ["WatchStream"]
 
 
 class WatchStream(Generic[AnyStr]):
-    """The changes of some keys, for ``async for``; it goes on by itself after a lost connection.
+    """An async iterator over the changes to a key range. It resumes automatically after a lost connection.
 
-    With ``async with`` around it the watch stands before the body begins, and ends with it. Without, it
-    stands once the first change is asked for, and ends when nobody holds it any more.
+    With ``async with``, the watch is established before the body starts and cancelled at exit. Without it,
+    the watch is established on the first iteration and cancelled after the stream is garbage collected.
 
     Example::
 

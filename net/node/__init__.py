@@ -1,1 +1,1 @@
-"""One task owns one core: what is proposed, read, applied, persisted, and how long work takes turns."""
+"""The Raft node driver: one task steps one core and handles proposals, reads, persistence and apply."""

@@ -1,12 +1,10 @@
-"""Between the log and the state machine: apply what is committed, answer who waits for it, tell watchers.
+"""Apply committed entries to the state machine, complete their proposals and notify watchers.
 
-Committed entries are queued and applied in bounded chunks, so that a restart with a long log or a burst
-does not keep the node from its ticks. An entry that takes long by itself (the deletion of a million keys) is
-applied in steps, one a chunk; what is committed after it waits.
+Entries are applied in bounded chunks, so that a burst or a long replay does not delay Raft ticks. An
+expensive entry (deleting a million keys) is applied incrementally, one step per chunk; later entries wait.
 
-A proposal is answered by the entry that carries this member's id and the proposal's sequence, wherever in the
-log it ended up; sequences start at a number that no earlier incarnation of the member has used, so an old
-entry can never answer a new proposal.
+A proposal is matched to its entry by member ID and sequence number, not by log index. Each incarnation of a
+member uses new sequence numbers, so an old entry can never complete a new proposal.
 """
 
 from __future__ import annotations
@@ -23,28 +21,28 @@ from tercet.core.v2.values import Event as V2Event
 
 __all__ = ["Applier", "Done", "Subscriber", "V2Subscriber", "Waiter"]
 
-#: Entries applied in one turn of the node's loop ...
+#: Maximum number of entries applied per loop iteration.
 CHUNK: Final = 1024
-#: ... unless they have made so many events before.
+#: A chunk ends early once it has produced this many events.
 CHUNK_EVENTS: Final = 2048
-#: ... or carried out so many calls to machines of users, several in an entry.
+#: A chunk ends early after this many state-machine calls (an entry can contain several).
 CHUNK_CALLS: Final = 2048
 
 #: Receives the result of a proposal. An ``ApplyResult`` means that the entry is committed and durable here.
 Done: TypeAlias = Callable[[ApplyResult | RpcError], None]
 Subscriber: TypeAlias = Callable[[Sequence[Any], int], None]
-#: Gets events, and whether they were in the log at the start: then their time is not now.
+#: Receives v2 events and a flag that is true if they are replayed from the log at startup.
 V2Subscriber: TypeAlias = Callable[[Sequence[V2Event], bool], None]
 
 
-#: Who waits for a proposal: whom to call, until when (monotonic seconds), and how many bytes it is.
+#: A pending proposal: callback, deadline (monotonic seconds) and size in bytes.
 Waiter: TypeAlias = tuple[Done, float, int]
 
 
 class Applier:
-    """Applies entries in order. ``applied_index`` is the last one applied, 0 before the first.
+    """Applies entries in order. ``applied_index`` is the last applied index, initially 0.
 
-    Entries up to ``replayed`` were in the log at the start; the metrics leave them out.
+    Entries up to ``replayed`` were in the log at startup and are excluded from the metrics.
     """
 
     def __init__(self, machine: Machine, member_id: int, replayed: int = 0) -> None:
@@ -54,44 +52,44 @@ class Applier:
         self.waiting_bytes = 0
         self.subscribers: list[Subscriber] = []
         self.v2_subscribers: list[V2Subscriber] = []
-        self.refused: list[int] = []  # changes of the configuration that the machine refused, by index
+        self.refused: list[int] = []  # indexes of rejected configuration changes
         self._member_id = member_id
-        self._replayed = replayed  # 0 once they are applied
+        self._replayed = replayed  # 0 once the replay is complete
         self._queue: deque[Entry] = deque()
-        self._long: Steps[ApplyResult] | None = None  # what is left to do of the first entry in the queue
+        self._long: Steps[ApplyResult] | None = None  # remaining steps of the first queued entry
 
     @property
     def has_begun(self) -> bool:
-        """The first entry in the queue takes several turns, and some of it is done."""
+        """Whether the first queued entry is partially applied."""
         return self._long is not None
 
     @property
     def has_work(self) -> bool:
-        """Committed entries wait to be applied."""
+        """Whether committed entries are waiting to be applied."""
         return bool(self._queue)
 
     def enqueue(self, committed: tuple[Entry, ...]) -> None:
-        """Take committed entries, in order."""
+        """Queue committed entries, in log order."""
         self._queue.extend(committed)
 
     def forget_queue(self) -> None:
-        """A snapshot will stand for what is committed and not applied yet."""
+        """Discard the queued entries because a snapshot supersedes them."""
         self._queue.clear()
         if self._long is not None:
             self._long.close()
             self._long = None
 
     def replace(self, machine: Machine) -> None:
-        """Go on with another machine, made of a snapshot.
+        """Switch to a state machine restored from a snapshot.
 
-        Proposals whose entries it covers have no answer: they may have happened, and run out of time.
+        Proposals covered by the snapshot get no result: they time out with an unknown outcome.
         """
         self.machine = machine
         self.applied_index = machine.applied_index
         self._replayed = 0
 
     def apply_chunk(self) -> int:
-        """Apply up to ``CHUNK`` entries, answer their proposals, then tell subscribers; how many."""
+        """Apply up to ``CHUNK`` entries, run their callbacks, notify subscribers; return the count."""
         queue = self._queue
         count = min(len(queue), CHUNK)
         if self._replayed:
@@ -146,7 +144,7 @@ class Applier:
             subscriber(events, self._replayed > 0)
 
     def _go_on(self, steps: Steps[ApplyResult]) -> ApplyResult | None:
-        """Do a step of the first entry; its outcome when that was the last one."""
+        """Run one step of the first entry. Return its result, or None if steps remain."""
         try:
             next(steps)
         except StopIteration as end:
@@ -157,7 +155,7 @@ class Applier:
         return None
 
     def sweep(self, now: float, error: RpcError) -> int:
-        """Once per tick: answer proposals that are out of time, and may still happen; how many."""
+        """Fail timed-out proposals, which may still commit, and return the count. Called every tick."""
         late = [sequence for sequence, waiter in self.waiters.items() if waiter[1] <= now]
         for sequence in late:
             done, _, size = self.waiters.pop(sequence)
@@ -166,13 +164,13 @@ class Applier:
         return len(late)
 
     def give_up(self, sequences: Iterable[int], now: float, error: RpcError) -> int:
-        """Answer those of these proposals that are out of time; how many. They were never in any log."""
+        """Fail the timed-out ones among these never-appended proposals and return the count."""
         waiters = self.waiters
         late = [number for number in sequences if number in waiters and waiters[number][1] <= now]
         return self.refuse(late, error)
 
     def refuse(self, sequences: Iterable[int], error: RpcError) -> int:
-        """Answer these proposals, which did not happen and will not; how many somebody waited for."""
+        """Fail proposals that will never commit and return how many were still pending."""
         found = [self.waiters.pop(sequence) for sequence in sequences if sequence in self.waiters]
         for done, _, size in found:
             self.waiting_bytes -= size
@@ -180,7 +178,7 @@ class Applier:
         return len(found)
 
     def fail_all(self, error: RpcError) -> None:
-        """Answer everybody with ``error``: the member stops."""
+        """Fail all pending proposals with ``error``, at shutdown."""
         waiters, self.waiters, self.waiting_bytes = self.waiters, {}, 0
         for done, _, _ in waiters.values():
             done(error)

@@ -1,8 +1,8 @@
-"""Notices of a new commit index, held back for a moment: the next append tells it, too.
+"""Delay commit-index notifications briefly so that they can piggyback on the next AppendEntries.
 
-A leader answers its clients when their entries are committed, and most of them ask for more at once. So what
-followers are to be told of the first entries can travel with the next, and each is spared a frame and a turn
-of its loop. When no append comes within ``TURNS``, some ten microseconds each, the notice leaves.
+Most clients send another request as soon as they get a response, so another append usually follows a commit.
+Piggybacking saves each follower a frame and a loop iteration. If no append follows within ``TURNS``
+iterations (tens of microseconds each), the notification is sent separately.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from tercet.core.raft.types import AppendRequest, HeartbeatRequest, Message
 
 __all__ = ["CommitNotifier"]
 
-#: The leader's own: one holds the notice, before the second the clients are heard that were answered, and ask
-#: again; the third takes their requests at the latest.
+#: Loop iterations to wait on the leader: the first holds the notification, the clients' next requests arrive
+#: before the second, and the third proposes them at the latest.
 TURNS: Final = 3
 
 
 class CommitNotifier:
-    """What is held back, the newest for each follower."""
+    """Holds the latest commit notification for each follower."""
 
     def __init__(self) -> None:
         self._held: dict[int, HeartbeatRequest] = {}
@@ -29,7 +29,7 @@ class CommitNotifier:
         return bool(self._held)
 
     def hold(self, messages: list[Message]) -> list[Message]:
-        """What is to leave now; notices among the messages stay here, unless an append makes them idle."""
+        """Hold back commit notifications, drop those that an append covers, and return the rest."""
         held = self._held
         leaving: list[Message] = []
         for message in messages:
@@ -46,12 +46,12 @@ class CommitNotifier:
         return leaving
 
     def turned(self) -> list[Message]:
-        """A turn of the loop is over: what has waited long enough."""
+        """Count a loop iteration and return the notifications that are due."""
         self._turns += 1
         return [] if self._turns < TURNS else self.release()
 
     def release(self) -> list[Message]:
-        """What is held back, to leave now."""
+        """Remove and return all held notifications."""
         due: list[Message] = list(self._held.values())
         self._held.clear()
         return due

@@ -1,8 +1,7 @@
-"""Long calculations on the member's state, one step to a turn of the scheduler.
+"""Run long computations on the member's state cooperatively.
 
-The state may only be looked at in the member's own thread, so a calculation that would take seconds is cut
-into steps of a few milliseconds (``core.mvcc.incremental``). Between two of them everything else has its
-turn: ticks, peers' messages, other clients.
+Only the member's thread may access the state, so a computation that would take seconds is split into steps of
+a few milliseconds (``core.mvcc.incremental``). Ticks, peer messages and other clients run between steps.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ T = TypeVar("T")
 
 
 async def in_turns(steps: Steps[T]) -> T:
-    """Do all steps, a turn between each two; raises what they raise."""
+    """Run all steps, yielding to the scheduler between them, and return the result."""
     try:
         while True:
             try:
@@ -35,7 +34,7 @@ async def in_turns(steps: Steps[T]) -> T:
 
 
 def restarting(current: Callable[[], Machine], begin: Callable[[Machine], Steps[T]]) -> Steps[T]:
-    """The steps of ``begin``, begun anew when a snapshot has replaced the machine meanwhile."""
+    """Yield the steps of ``begin``, restarting whenever a snapshot replaces the state machine."""
     machine = current()
     steps = begin(machine)
     try:

@@ -59,35 +59,35 @@ from .wakeup import Waker
 
 __all__ = ["CoreLoop", "Limits"]
 
-#: Of a tick: what a sum of floats may lack.
+#: Tolerance for floating-point error, in ticks.
 ROUNDING: Final = 1e-6
-#: Why the core drops a proposal that is not worth another try.
+#: The core's rule ID for dropped proposals that must not be retried.
 TOO_MUCH_WAITS: Final = "propose/uncommitted-limit"
 
 
 @dataclass(slots=True, kw_only=True)
 class Limits:
-    """Bounds of one node; bytes, counts and seconds."""
+    """Resource limits of one node, in bytes, counts and seconds."""
 
     max_request_bytes: int
     request_timeout: float
-    slow_apply_seconds: float = 0.1  # applying a batch for longer is worth a warning
-    apply_gap: int = 5000  # committed but unapplied entries beyond which proposals are refused
-    waiting_bytes: int = 256 << 20  # proposals under way
-    inbox_messages: int = 8192  # peers' messages; beyond it they are dropped
-    propose_bytes: int = 1 << 20  # one Propose event
+    slow_apply_seconds: float = 0.1  # warn if applying a batch takes longer
+    apply_gap: int = 5000  # reject proposals above this many committed but unapplied entries
+    waiting_bytes: int = 256 << 20  # total size of in-flight proposals
+    inbox_messages: int = 8192  # queued peer messages; the excess is dropped
+    propose_bytes: int = 1 << 20  # size of one Propose event
 
 
 def _nothing() -> None:
-    """Stand in for who is not there yet."""
+    """Do nothing; the default for a callback that is set later."""
 
 
 class CoreLoop:
-    """One member's core and the loop around it; ``net.node.node.Node`` adds what services use.
+    """Drives one member's Raft core. ``net.node.node.Node`` adds the interface for services.
 
     Args:
-        incarnation: Counts the starts of this member, from 1: proposals and reads are numbered from it, so
-            that no number is ever used twice.
+        incarnation: The member's start count, from 1. Proposal and read IDs derive from it, so they are never
+            reused.
     """
 
     def __init__(
@@ -109,29 +109,29 @@ class CoreLoop:
         self.leader_id = 0
         self.role = Role.FOLLOWER
         self.term = state.current_term
-        self.leader_changes = 0  # leaders seen since the start
-        self.failed_proposals = 0  # that ran out of time
+        self.leader_changes = 0  # since startup
+        self.failed_proposals = 0  # timed out or dropped
         self.is_learner = False
-        #: Set once this member has applied its own removal, or was told of it.
+        #: Set when this member applies its own removal or a peer reports it.
         self.removed = trio.Event()
         self.led_when_removed = False
-        #: Called in the node's task when the machine's members have changed.
+        #: Called in the node's task after a membership change.
         self.on_members: list[Callable[[], None]] = []
-        #: Writes the dirty client connections; set once the front door is there.
+        #: Flushes the dirty client connections; set once the client server exists.
         self.flush: Callable[[], None] = _nothing
-        #: Called in the node's task when entries have been applied.
+        #: Called in the node's task after entries are applied.
         self.on_applied: list[Callable[[], None]] = []
-        #: Called in the node's task when role, leader or term have changed.
+        #: Called in the node's task after the role, leader or term changes.
         self.on_soft_state: list[Callable[[SoftState], None]] = []
-        #: Set before ``run`` by who builds the member; without it members that need a snapshot wait.
+        #: Set before ``run``. If None, followers that need a snapshot cannot catch up.
         self.snapshots: Snapshots | None = None
-        #: Called when a snapshot has replaced the machine, with the revision of the one before.
+        #: Called with the previous revision after a snapshot replaces the state machine.
         self.on_installed: list[Callable[[int], None]] = []
         self._world = world
         self._state = state
         self._outbox = outbox
         self._tick_seconds = tick_seconds
-        self._hurry = True  # just started: a sole voter need not wait for an election
+        self._hurry = True  # at startup, a sole voter skips the election timeout
         self._members_version = -1
         self._applier = Applier(machine, member_id, state.log.last_index)
         self._reads = ReadIndexQueue(incarnation << 40)
@@ -141,26 +141,26 @@ class CoreLoop:
         self.disk_watch = DiskMonitor(world.probe, self._persister, tick_seconds)
         self._installing = SnapshotInstaller(world.clock, self._persister)
         self._now = world.clock.monotonic()
-        self._latest = self._now + limits.request_timeout  # the deadline of what is asked now
-        self._room = limits.max_request_bytes  # bytes a proposal may have now; -1: none is taken
-        self._last_leader = 0  # the newest one known, even when it is lost
-        self._leader_replaced_at = float("-inf")  # when another leader followed it
+        self._latest = self._now + limits.request_timeout  # deadline for requests that arrive now
+        self._room = limits.max_request_bytes  # current proposal size limit; -1 rejects all
+        self._last_leader = 0  # most recent known leader, even if it was lost
+        self._leader_replaced_at = float("-inf")  # time of the last leader change
         self._stopped = False
         self._lease = state.config.read_only_lease
-        self._ticked_until = self._now  # what the newest tick stands for, or earlier
+        self._ticked_until = self._now  # time accounted for by ticks (a lower bound)
         self._bed = Waker()
-        # The mailbox, besides proposals and reads.
+        # Queued inputs other than proposals and reads.
         self._tick_due = False
         self._durable: list[WalBatch] = []
         self._inbox: list[Message] = []
-        self._events: list[Event] = []  # what drivers report
-        # Gathered during a turn.
+        self._events: list[Event] = []  # reported by drivers
+        # Collected during one iteration.
         self._send: list[Message] = []
         self._soft_state: SoftState | None = None
         self._notices = CommitNotifier()
 
     def deliver(self, messages: tuple[Message, ...]) -> None:
-        """Take messages from a peer; those beyond the inbox's bound are dropped."""
+        """Queue messages from a peer, dropping those that exceed the inbox limit."""
         inbox = self._inbox
         room = self.limits.inbox_messages - len(inbox)
         if len(messages) > room:
@@ -171,9 +171,9 @@ class CoreLoop:
             self._bed.wake()
 
     def happen(self, event: Event) -> None:
-        """Let something that a driver saw happen to the core, e.g. a lost connection, with the next turn.
+        """Queue a driver event, such as a lost connection, for the next loop iteration.
 
-        A snapshot that has been received whole comes this way, too, as ``Receive(SnapshotRequest)``.
+        A fully received snapshot is also posted this way, as ``Receive(SnapshotRequest)``.
         """
         self._events.append(event)
         if self._bed.task is not None:
@@ -181,14 +181,14 @@ class CoreLoop:
 
     @property
     def is_ending(self) -> bool:
-        """The member stops, or will in a moment, because it was removed: calls fail for that."""
+        """Whether the member has stopped, or is about to stop because it was removed."""
         return self._stopped or self.removed.is_set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Run until cancelled. Raises what the disk, the core or the state machine raises."""
+        """Run until cancelled. Errors from the disk, core or state machine propagate."""
         record = self._world.probe.step
-        if record is not None:  # a trace begins with the state before the first step
+        if record is not None:  # a trace starts with the initial state
             record(None, raft.NO_EFFECTS, self._state)
         self._note_members()
         self._step(Tick())
@@ -204,7 +204,7 @@ class CoreLoop:
             self._reads.fail_all(rpc_errors.STOPPED)
             self.flush()
 
-    # The loop.
+    # Main loop.
 
     async def _loop(self) -> None:
         while True:
@@ -217,7 +217,7 @@ class CoreLoop:
                 self._outbox.send(self._notices.turned())
 
     def _hurry_up(self) -> bool:
-        """Once all that was committed before the start is applied: a sole voter campaigns now."""
+        """Campaign immediately if this member is the sole voter. Called once the log is replayed."""
         self._hurry = False
         state = self._state
         if state.leader_id or state.configuration.voters != (self.member_id,):
@@ -229,7 +229,7 @@ class CoreLoop:
         return False
 
     def _note_members(self) -> None:
-        """The machine's members have changed, or may have."""
+        """Handle a possible membership change."""
         members = self.machine.members
         self._members_version = members.version
         mine = members.get(self.member_id)
@@ -237,7 +237,7 @@ class CoreLoop:
         if self.member_id in members.removed and not self.removed.is_set():
             self.led_when_removed = self.role == Role.LEADER
             self.removed.set()
-        self._outbox.send(self._notices.release())  # who was removed is let go, and is to know before
+        self._outbox.send(self._notices.release())  # notify a removed member before disconnecting
         for listener in self.on_members:
             listener()
 
@@ -272,7 +272,7 @@ class CoreLoop:
             for event in events:
                 self._step(event)
                 if type(event) is Receive and not self._installing.wanted and self.snapshots is not None:
-                    self.snapshots.forget()  # a snapshot that Raft does not want
+                    self.snapshots.forget()  # Raft ignored the snapshot
         if self.leader_id and self._proposing.ready:
             for event in self._proposing.take():
                 self._step(event)
@@ -293,7 +293,7 @@ class CoreLoop:
             self._tell_of_applied()
         if self._send:
             self._send_now()
-        # Also when nothing could be applied: the own disk may be behind a majority without it.
+        # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
         behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
         self._room = -1 if behind or self.is_learner else self.limits.max_request_bytes
         if self._soft_state is not None:
@@ -308,7 +308,7 @@ class CoreLoop:
         took = self._world.clock.monotonic() - began
         if took > self.limits.slow_apply_seconds:
             self._warn_of_slow_apply(entries, took)
-        if self.machine.members.version == self._members_version:  # else who was removed hears it before
+        if self.machine.members.version == self._members_version:  # else notify removed members first
             self._tell_of_applied()
 
     def _tell_of_applied(self) -> None:
@@ -353,13 +353,13 @@ class CoreLoop:
         if effects.dropped or effects.dropped_conf_changes:
             self._take_back(effects)
         if effects.install is not None:
-            self._applier.forget_queue()  # the snapshot stands for all of it
+            self._applier.forget_queue()  # superseded by the snapshot
             self._installing.want(effects.install)
 
     def _take_back(self, effects: Effects) -> None:
-        """What the core did not take waits for another try, unless too much waits already.
+        """Requeue dropped proposals for a retry, or reject them if the uncommitted limit was hit.
 
-        One step takes or drops all its entries, so the rule that it names holds for all of them.
+        A step accepts or drops all of its entries, so the reported rule applies to all of them.
         """
         dropped = effects.dropped
         if any(refusal.rule == TOO_MUCH_WAITS for refusal in effects.refusals):
@@ -369,7 +369,7 @@ class CoreLoop:
             self._proposing.hold(dropped, effects.dropped_conf_changes, self._now)
 
     def _send_now(self) -> None:
-        """Send what was gathered; what was to be forwarded and did not leave waits for the leader."""
+        """Send the collected messages; requeue proposals and reads that could not be forwarded."""
         send, self._send = self._notices.hold(self._send), []
         if any(type(message) is SnapshotRequest for message in send):
             send = self._divert_snapshots(send)
@@ -381,7 +381,7 @@ class CoreLoop:
                 self._reads.drop((message.context,))
 
     def _divert_snapshots(self, messages: list[Message]) -> list[Message]:
-        """Snapshots go on connections of their own."""
+        """Hand snapshot requests to the snapshot driver and return the other messages."""
         rest: list[Message] = []
         for message in messages:
             if not isinstance(message, SnapshotRequest):
@@ -393,7 +393,7 @@ class CoreLoop:
         return rest
 
     async def _install(self, meta: SnapshotMeta) -> None:
-        """Go on with the snapshot that was received: another log, another machine."""
+        """Replace the log and state machine with the received snapshot."""
         assert self.snapshots is not None
         state, old = self._state, self.machine
         before = old.revision
@@ -410,7 +410,7 @@ class CoreLoop:
         if not self._persister.after(messages):
             self._send += messages
 
-    # The disk.
+    # Persistence.
 
     def _on_durable(self, batch: WalBatch) -> None:
         self._durable.append(batch)
@@ -425,7 +425,7 @@ class CoreLoop:
                 last = batch.entries[-1]
                 self._step(Persisted(last.index, last.term, batch.term))
 
-    # Time, roles.
+    # Timers and role changes.
 
     async def _ticks(self) -> None:
         clock = self._world.clock
@@ -436,7 +436,7 @@ class CoreLoop:
             if now - due > self._tick_seconds and self.role == Role.LEADER:
                 self._world.probe.count("etcd_server_heartbeat_send_failures_total")
             due += self._tick_seconds
-            if due <= now:  # late by more than a tick: the missed ones are gone
+            if due <= now:  # more than one tick late: drop the missed ticks
                 due = now + self._tick_seconds
             self._tick_due = True
             if self.disk_watch.tick() and self.role == Role.LEADER:
@@ -444,11 +444,11 @@ class CoreLoop:
             self._bed.wake()
 
     def _tick_by_clock(self) -> None:
-        """A lease is counted in ticks: all whose time has come have to be there before a turn's reads.
+        """Deliver every elapsed tick before serving reads, because the leader lease is counted in ticks.
 
-        So neither a stopped process nor a loop that is always late counts slower than its clock runs. What
-        exceeds an election timeout changes nothing any more. Who follows loses ticks, like everybody without
-        leases: it may keep a promise for longer, never for less.
+        This keeps a paused or overloaded leader from counting slower than its clock. Ticks beyond one
+        election timeout have no further effect. Followers still drop missed ticks, which is safe: it can only
+        make them honor the lease for longer.
         """
         passed = (self._world.clock.monotonic() - self._ticked_until) / self._tick_seconds
         whole = int(passed + ROUNDING)
@@ -473,7 +473,7 @@ class CoreLoop:
         proposing.sweep(now)
 
     def _why_late(self, began: float) -> RpcError:
-        """What to tell who has waited since ``began``, as etcd does."""
+        """Return etcd's timeout error for a request that started at ``began``."""
         if self._leader_replaced_at > began:
             return rpc_errors.TIMEOUT_LEADER_FAIL
         if self.leader_id and not self._connected_since(began):
@@ -481,7 +481,7 @@ class CoreLoop:
         return rpc_errors.TIMEOUT
 
     def _connected_since(self, moment: float) -> bool:
-        """Whether our connections to whom a proposal needs, the leader or its quorum, are as old as that."""
+        """Return whether the leader (on a leader: a quorum) has been connected since ``moment``."""
 
         def whole(member_id: int) -> bool:
             since = self._outbox.connected_since(member_id)

@@ -1,10 +1,10 @@
-"""Tells of a disk that hangs, and when its member should not lead on it.
+"""Detect a stalled disk, log it, and make a leader transfer leadership.
 
-A disk that fails ends its member; one that never answers does not. Heartbeats go on without it, so the others
-would follow a leader that can answer none of its clients. etcd's leader waits for its disk before it speaks
-again, and so is replaced; ours gives way by itself.
+A disk error stops the member, but a hung disk does not. Heartbeats do not depend on the disk, so followers
+would keep following a leader that cannot respond to its clients. etcd's leader blocks on the disk before it
+sends again and is therefore replaced; Tercet's leader steps down explicitly.
 
-Time is counted in ticks. A stopped process has none, so nobody blames the disk for that.
+Time is counted in ticks, so a paused process is not mistaken for a stalled disk.
 """
 
 from __future__ import annotations
@@ -16,31 +16,31 @@ from .persist import Persister, WalBatch
 
 __all__ = ["LATE_SECONDS", "DiskMonitor"]
 
-#: A disk that has not confirmed a write for so long is told of, and again each time that doubles.
+#: Warn when a write is pending for this long, and again each time the duration doubles.
 LATE_SECONDS: Final = 3.0
 
 
 class DiskMonitor:
-    """Watches the writes of one member's log."""
+    """Monitors the WAL writes of one member."""
 
     def __init__(self, probe: Probe, persister: Persister, tick_seconds: float) -> None:
         self._probe = probe
         self._persister = persister
         self._tick_seconds = tick_seconds
-        self._write: WalBatch | None = None  # that was under way at the last tick
+        self._write: WalBatch | None = None  # in flight at the last tick
         self._due = LATE_SECONDS
-        #: For how many seconds the disk has owed the confirmation of one write.
+        #: Seconds for which the current write has been pending.
         self.silence = 0.0
 
     @property
     def complaint(self) -> str:
-        """What is wrong with the disk; "" when nothing is."""
+        """A description of the stall, or "" if the disk is healthy."""
         if self.silence < LATE_SECONDS:
             return ""
-        return f"the disk has not confirmed a write for {self.silence:.0f} s"
+        return f"disk stalled: WAL write pending for {self.silence:.0f}s"
 
     def tick(self) -> bool:
-        """Let a tick pass; True: the disk hangs, and a leader should give way now."""
+        """Advance one tick. Return True if the disk is stalled and a leader should step down."""
         write = self._persister.writing
         if write is None or write is not self._write:
             self._write, self.silence, self._due = write, 0.0, LATE_SECONDS

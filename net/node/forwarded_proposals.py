@@ -1,7 +1,7 @@
-"""Other members' proposals that came to us as leader and that we cannot take, as leadership is moving.
+"""Hold proposals that followers forwarded to this leader during a leadership transfer.
 
-Their members have sent them and forgotten them: nobody but us can pass them on to the next leader. They are
-kept for a bounded while and in a bounded number; what is beyond that runs out of time where it came from.
+The followers keep no copy, so only this member can pass the proposals on to the next leader. Retention is
+bounded in time and count; a proposal that is dropped times out on its originating member.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ KEPT_MAX: Final = 10_000
 
 
 def proposer_of(data: bytes) -> tuple[int, int]:
-    """Member and sequence of a command; 0 and 0 when it has no header, as in a change that Raft makes."""
+    """Return a command's member ID and sequence; (0, 0) if it has no header (Raft's own changes)."""
     if len(data) < COMMAND_HEADER.size:
         return 0, 0
     _, member, sequence = COMMAND_HEADER.unpack_from(data)
@@ -28,7 +28,7 @@ def proposer_of(data: bytes) -> tuple[int, int]:
 
 
 class ForwardedProposals:
-    """What is kept for others by member ``member_id``."""
+    """The proposals that member ``member_id`` holds for other members."""
 
     def __init__(self, member_id: int) -> None:
         self._member_id = member_id
@@ -40,22 +40,22 @@ class ForwardedProposals:
         return bool(self.proposals or self.changes)
 
     def keep(self, proposals: Iterable[bytes], changes: Iterable[ConfChange], now: float) -> None:
-        """Keep those that are other members'; ``now`` in monotonic seconds."""
+        """Store the proposals that came from other members. ``now`` is in monotonic seconds."""
         if not self:
             self._until = now + KEPT_SECONDS
-        mine = (self._member_id, 0)  # 0: of no member
+        mine = (self._member_id, 0)  # 0: proposed by Raft itself
         found = [data for data in proposals if proposer_of(data)[0] not in mine]
         asked = [change for change in changes if proposer_of(change.context)[0] not in mine]
         self.proposals += found[: KEPT_MAX - len(self.proposals)]
         self.changes += asked[: KEPT_MAX - len(self.changes)]
 
     def sweep(self, now: float) -> None:
-        """Forget what has been kept for too long."""
+        """Discard the proposals if they have expired."""
         if now > self._until:
             self.proposals, self.changes = [], []
 
     def take(self) -> list[Event]:
-        """Everything, as events for the core: there is a leader to send it to."""
+        """Remove all proposals and return them as core events. Call this once a leader is known."""
         proposals, self.proposals = self.proposals, []
         changes, self.changes = self.changes, []
         events: list[Event] = [ProposeConfChange(change) for change in changes]

@@ -1,7 +1,6 @@
-"""Putting a received snapshot in place of the log, while the loop goes on with everything else.
+"""Replace the log with a received snapshot without blocking the Raft loop.
 
-What the member has promised so far belongs to the log that is replaced: so it is written first, and what is
-owed from then on waits until the new log is there.
+Writes that are already queued belong to the old log and complete first. Later writes wait for the new log.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from .persist import Persister
 
 __all__ = ["SnapshotInstaller"]
 
-#: How often is looked whether the log is at rest.
+#: Interval at which to check whether the WAL writer is idle.
 POLL_SECONDS: Final = 0.001
 
 
 class SnapshotInstaller:
-    """One installation is wanted at a time: the core asks for no other before it has heard of this one."""
+    """Installs one snapshot at a time; the core requests no other until this one completes."""
 
     def __init__(self, clock: Clock, persister: Persister) -> None:
         self._clock = clock
@@ -33,16 +32,16 @@ class SnapshotInstaller:
 
     @property
     def wanted(self) -> bool:
-        """A snapshot is to be put in place, or is being put there."""
+        """Whether an installation is pending or in progress."""
         return self._wanted is not None
 
     def want(self, meta: SnapshotMeta) -> None:
-        """Have the snapshot that was received put in place."""
+        """Schedule the installation of the received snapshot."""
         self._wanted = meta
         self._due.set()
 
     async def run(self, install: Callable[[SnapshotMeta], Awaitable[None]]) -> None:
-        """Call ``install`` for each snapshot that is wanted, with the log at rest; until cancelled."""
+        """Call ``install`` for each scheduled snapshot with WAL writes paused, until cancelled."""
         persister = self._persister
         while True:
             await self._due.wait()

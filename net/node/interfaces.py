@@ -1,4 +1,4 @@
-"""What the node's loop needs of the drivers around it, and the header that commands carry in the log."""
+"""Driver interfaces that the Raft loop depends on, and the header of commands in the log."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from tercet.core.raft.types import HardState, Message, SnapshotMeta, SnapshotReq
 
 __all__ = ["COMMAND_HEADER", "Outbox", "Snapshots"]
 
-#: What stands before the request in an entry: command, proposing member, its sequence.
+#: Prefix of each entry's data: command kind, proposing member ID, sequence number.
 COMMAND_HEADER: Final = struct.Struct(">BQQ")
 
 
 class Outbox(Protocol):
-    """What the loop needs of ``net.peers.transport.Peers``."""
+    """The part of ``net.peers.transport.Peers`` that the loop uses."""
 
     def send(self, messages: list[Message]) -> list[Message]:
-        """Best effort, as Raft repeats what is lost. Returns what has certainly not left."""
+        """Send on a best-effort basis (Raft retransmits). Return the messages that were not sent."""
 
     async def call(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
-        """Ask another member; raises ``RpcError``."""
+        """Call a method on another member. Raises ``RpcError`` on failure."""
 
     def connected_since(self, member_id: int) -> float | None:
-        """Monotonic seconds since when there has been a connection to a member; None: there is none."""
+        """Return the monotonic time at which the member connected, or None if it is disconnected."""
 
 
 class Snapshots(Protocol):
-    """What the loop needs of the drivers that send, receive and install snapshots."""
+    """The driver that sends, receives and installs snapshots."""
 
     def send(self, request: SnapshotRequest) -> None:
-        """Send a snapshot to a member, and let ``SnapshotSent`` happen at the end."""
+        """Start sending a snapshot, and post ``SnapshotSent`` when the transfer ends."""
 
     async def install(self, meta: SnapshotMeta, hard_state: HardState) -> Machine:
-        """Put the snapshot that was received in place of state and log, durably; the machine it makes."""
+        """Durably replace state and log with the received snapshot; return the new state machine."""
 
     def forget(self) -> None:
-        """The snapshot that was received is not wanted."""
+        """Discard the received snapshot."""

@@ -1,8 +1,7 @@
-"""The node as services see it: propose, read, subscribe, ask the leader, look at the cluster.
+"""The node interface for services: propose, read, subscribe, call the leader, inspect the cluster.
 
-All of it may be called from any task of the member's run. Requests are plain calls with a callback, because
-a task per request would cost more than the request; the callbacks run in the node's own task
-(``net.node.core_loop``).
+Any task of the member's Trio run may call these methods. Requests use callbacks because a task per request
+would cost more than the request itself. Callbacks run in the node's task (``net.node.core_loop``).
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ["CALL_SECONDS", "Limits", "MemberView", "Node"]
 
-#: How long a call to the leader may take.
+#: Timeout of a call to the leader.
 CALL_SECONDS: Final = 5.0
 
 
@@ -41,7 +40,7 @@ def _nothing_on_disk() -> tuple[int, int]:
 
 
 class Node(CoreLoop):
-    """One member's core with its drivers. Methods are called from Trio tasks of one run, never threads."""
+    """One member's Raft core and its drivers. Not thread-safe: use it from one Trio run only."""
 
     def __init__(
         self,
@@ -69,15 +68,15 @@ class Node(CoreLoop):
             incarnation=incarnation,
         )
         self.cluster_id = cluster_id
-        #: Bytes of the database on the disk, and how many of them are in use; set by who builds the member.
+        #: Returns the database's size on disk and its size in use, in bytes. Set during startup.
         self.database_size: Callable[[], tuple[int, int]] = _nothing_on_disk
-        #: Who keeps the applied state on disk; None: nobody.
+        #: Persists the applied state; None if it is not persisted.
         self.keeper: Committer | None = None
-        #: What the core did lately; None: nobody records it.
+        #: Records recent core steps; None if recording is off.
         self.recorder: FlightRecorder | None = None
         #: Set by the ``StartupGate`` once clients may be served from ``machine``.
         self.serves_clients = False
-        #: What other members may call here (``call_leader``), by method.
+        #: Handlers for peer calls (``call_leader``), by method name.
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
 
     @property
@@ -87,7 +86,7 @@ class Node(CoreLoop):
 
     @property
     def applies_in_steps(self) -> bool:
-        """The entry after ``applied_index`` is half done: the machine is between two states."""
+        """Whether the entry after ``applied_index`` is partially applied."""
         return self._applier.has_begun
 
     @property
@@ -97,47 +96,47 @@ class Node(CoreLoop):
 
     @property
     def pending_proposals(self) -> int:
-        """Proposals of this member's clients that have no answer yet."""
+        """The number of local proposals that have no result yet."""
         return len(self._applier.waiters)
 
     @property
     def slow_reads(self) -> int:
-        """Rounds of linearizable reads that were not confirmed in time, since the start."""
+        """The number of ReadIndex rounds that were not confirmed in time, since startup."""
         return self._reads.slow
 
     @property
     def failed_reads(self) -> int:
-        """Linearizable reads that ran out of time, since the start."""
+        """The number of linearizable reads that timed out, since startup."""
         return self._reads.failed
 
     @property
     def is_leader(self) -> bool:
-        """This member believes to lead; only a quorum makes it so."""
+        """Whether this member considers itself the leader. It may be a stale leader."""
         return self.role == Role.LEADER
 
     @property
     def state(self) -> raft.RaftState:
-        """The core's present state, a value."""
+        """The core's current state (an immutable value)."""
         return self._state
 
     @property
     def alarms(self) -> tuple[Alarm, ...]:
-        """The alarms that are raised, sorted."""
+        """The active alarms, sorted."""
         return self.machine.alarms
 
     def members(self) -> tuple[MemberView, ...]:
-        """The cluster's members as this member knows them, by id."""
+        """Return the locally known cluster members, sorted by ID."""
         return self.machine.members.all()
 
     def propose(self, kind: int, payload: bytes, done: Done, deadline: float | None = None) -> None:
-        """Replicate a command; ``done`` is called exactly once, with its outcome or with an error.
+        """Replicate a command and call ``done`` exactly once, with its result or an error.
 
         Args:
             kind: A ``core.machine.Command``.
-            payload: The serialised request.
-            done: Called in the node's task, or at once when the proposal is refused.
-            deadline: Monotonic seconds; None or a later one: the member's own request timeout. An error
-                at the deadline says nothing about the outcome.
+            payload: The serialized request.
+            done: Called in the node's task, or immediately if the proposal is rejected.
+            deadline: Monotonic seconds; defaults to and is capped by the member's request timeout. After a
+                timeout, the outcome is unknown.
         """
         size = len(payload)
         applier = self._applier
@@ -157,10 +156,10 @@ class Node(CoreLoop):
             self._bed.wake()
 
     def extend(self, done: Done, payload: bytes) -> bool:
-        """Append to the payload of the newest proposal, if that is the one of ``done`` and has not left yet.
+        """Append to the newest proposal if it belongs to ``done`` and is unsent; return whether it did.
 
-        One that has waited since another tick, for a leader, is left alone: who asks now has more time.
-        What it says must still be one request then: protobuf reads two messages as one, merged.
+        A proposal queued in an earlier tick is not extended, because its deadline is earlier. The combined
+        payload must be a valid request: protobuf parses concatenated messages as one merged message.
         """
         size = len(payload)
         entries, applier = self._proposing.entries, self._applier
@@ -176,7 +175,7 @@ class Node(CoreLoop):
         return True
 
     def _refusal(self, size: int) -> RpcError:
-        """Why a proposal of ``size`` bytes is not taken."""
+        """Return the error with which to reject a proposal of ``size`` bytes."""
         if size > self.limits.max_request_bytes:
             return rpc_errors.REQUEST_TOO_LARGE
         if self._stopped:
@@ -186,9 +185,9 @@ class Node(CoreLoop):
     def propose_change(
         self, command: MemberCommand, payload: bytes, done: Done, deadline: float | None = None
     ) -> None:
-        """Replicate a change of who is a member (ADD, REMOVE, PROMOTE); otherwise as ``propose``.
+        """Replicate a membership change (ADD, REMOVE, PROMOTE); otherwise like ``propose``.
 
-        One change is under way at a time in a cluster; the others wait for it, until their deadline.
+        A cluster processes one change at a time. Other changes wait until their deadline.
         """
         size = len(payload)
         if size > self._room:
@@ -200,7 +199,7 @@ class Node(CoreLoop):
             self._bed.wake()
 
     def _register(self, kind: int, size: int, done: Done, deadline: float | None) -> bytes:
-        """Remember who waits for a proposal; the header that its entry will carry."""
+        """Register a pending proposal and return the header for its entry."""
         self._sequence = sequence = self._sequence + 1
         if deadline is None or deadline > self._latest:
             deadline = self._latest
@@ -209,11 +208,11 @@ class Node(CoreLoop):
         return COMMAND_HEADER.pack(kind, self.member_id, sequence)
 
     def transfer_leadership(self, target: int) -> None:
-        """Ask to hand leadership to ``target``, 0: to whoever holds most of the log. It may not happen."""
+        """Request a leadership transfer to ``target`` (0: the most up-to-date voter). Best effort."""
         self.happen(TransferLeader(target))
 
     def read_index(self, done: ReadDone, deadline: float | None = None) -> None:
-        """Call ``done(None)`` once ``machine`` holds everything committed before this call, else an error."""
+        """Call ``done(None)`` once all previously committed entries are applied, or ``done(error)``."""
         if self._stopped or self.is_learner:
             done(rpc_errors.STOPPED if self._stopped else rpc_errors.NOT_SUPPORTED_FOR_LEARNER)
             return
@@ -224,10 +223,10 @@ class Node(CoreLoop):
             self._bed.wake()
 
     async def propose_and_wait(self, kind: int, payload: bytes) -> Any:
-        """Replicate a command of the member's own; its outcome. A learner may do so, too.
+        """Replicate an internal command and return its result. Also allowed on a learner.
 
         Raises:
-            RpcError: what ``propose`` would answer, or the error of the outcome itself.
+            RpcError: The proposal failed as in ``propose``, or applying it produced an error.
         """
         finished = trio.Event()
         box: list[Any] = []
@@ -251,7 +250,7 @@ class Node(CoreLoop):
         return outcome
 
     def subscribe(self, subscriber: Subscriber) -> Callable[[], None]:
-        """Call ``subscriber(events, revision)`` after each applied batch with events; returns the way out."""
+        """Call ``subscriber(events, revision)`` for each batch of events; return an unsubscribe function."""
         self._applier.subscribers = [*self._applier.subscribers, subscriber]
 
         def unsubscribe() -> None:
@@ -260,11 +259,11 @@ class Node(CoreLoop):
         return unsubscribe
 
     def subscribe_v2(self, subscriber: V2Subscriber) -> None:
-        """Call ``subscriber(events, old)`` after each applied batch that has changed the store of API 2."""
+        """Call ``subscriber(events, replayed)`` after each batch that changes the v2 store."""
         self._applier.v2_subscribers.append(subscriber)
 
     def match_index(self, member_id: int) -> int | None:
-        """The last log index that a member is known to hold; None unless we lead and replicate to it."""
+        """Return a member's matchIndex, or None unless this member is the leader and replicates to it."""
         leadership = self._state.leadership
         if leadership is None:
             return None
@@ -274,15 +273,15 @@ class Node(CoreLoop):
         return None
 
     def connected_since(self, member_id: int) -> float | None:
-        """Monotonic seconds since when there has been a connection to a member; None: there is none."""
+        """Return the monotonic time at which the member connected, or None if it is disconnected."""
         return self._outbox.connected_since(member_id)
 
     async def call_member(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
-        """Have another member answer ``method`` within ``timeout`` seconds; raises ``RpcError``."""
+        """Call ``method`` on another member, with ``timeout`` in seconds. Raises ``RpcError``."""
         return await self._outbox.call(member_id, method, payload, timeout)
 
     async def wait_read_point(self) -> None:
-        """Wait until ``machine`` holds everything committed before this call; raises ``RpcError``."""
+        """Wait until all entries committed before this call are applied. Raises ``RpcError``."""
         finished = trio.Event()
         errors: list[RpcError] = []
 
@@ -297,7 +296,7 @@ class Node(CoreLoop):
             raise errors[0].with_traceback(None)
 
     async def call_leader(self, method: str, payload: bytes) -> bytes:
-        """Have the leader answer ``method``, itself when this member leads; raises ``RpcError``."""
+        """Call ``method`` on the leader, which may be this member. Raises ``RpcError``."""
         leader_id = self.leader_id
         if leader_id == 0:
             raise rpc_errors.NO_LEADER.with_traceback(None)
@@ -306,7 +305,7 @@ class Node(CoreLoop):
         return await self._outbox.call(leader_id, method, payload, CALL_SECONDS)
 
     async def answer_call(self, method: str, payload: bytes) -> bytes:
-        """Answer a call, another member's or our own; raises ``RpcError``."""
+        """Dispatch a local or remote peer call to its handler. Raises ``RpcError``."""
         handler = self.calls.get(method)
         if handler is None:
             raise rpc_errors.unimplemented("tercet.Peer", method)

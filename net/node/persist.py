@@ -28,7 +28,7 @@ class LogStorage(Protocol):
 class WalBatch:
     """One batch: the newest hard state, a contiguous run of entries, and the messages that wait for both.
 
-    ``term`` is the core's term when the last of it was owed.
+    ``term`` is the core's term when the batch was last extended.
     """
 
     __slots__ = ("entries", "hard_state", "messages", "term")
@@ -40,11 +40,11 @@ class WalBatch:
         self.messages: list[Message] = []
 
     def add_entries(self, entries: tuple[Entry, ...]) -> None:
-        """Append a run; one that starts at or before our last entry replaces the rest from there on."""
+        """Append entries, replacing any existing entries from the first new index onward."""
         mine = self.entries
         if mine and entries[0].index <= mine[-1].index:
             del mine[max(0, entries[0].index - mine[0].index) :]
-        assert not mine or mine[-1].index + 1 == entries[0].index, "a gap in the entries to persist"
+        assert not mine or mine[-1].index + 1 == entries[0].index, "gap in the entries to persist"
         mine.extend(entries)
 
 
@@ -58,16 +58,16 @@ class Persister:
         self._bed = Waker()
         #: The batch whose fsync has not returned yet; None: no write is in flight.
         self.writing: WalBatch | None = None
-        #: While set nothing is written: the log is being replaced. What is owed waits.
+        #: While true, writes are queued but not started, because the log is being replaced.
         self.held = False
 
     @property
     def idle(self) -> bool:
-        """Nothing is owed and nothing is being written."""
+        """Whether no write is queued or in flight."""
         return self._next is None and self.writing is None
 
     def owe(self, hard_state: HardState | None, entries: tuple[Entry, ...], term: int) -> None:
-        """Add to the next batch what must become durable; ``term`` is the core's present one."""
+        """Add hard state and entries to the next batch. ``term`` is the core's current term."""
         batch = self._next
         if batch is None:
             batch = self._next = WalBatch()
@@ -78,7 +78,7 @@ class Persister:
             batch.add_entries(entries)
 
     def after(self, messages: tuple[Message, ...]) -> bool:
-        """Hold messages until all that was owed so far is durable; False: it already is, send them now."""
+        """Hold messages until all queued writes are durable. Return False if they can be sent now."""
         batch = self._next or self.writing
         if batch is None:
             return False
@@ -86,12 +86,12 @@ class Persister:
         return True
 
     def start(self) -> None:
-        """Wake the writing task if there is something to write and it sleeps."""
+        """Wake the writer task if a batch is queued."""
         if self._next is not None and not self.held:
             self._bed.wake()
 
     async def run(self) -> None:
-        """Write batches until cancelled; an error of the disk is raised and must stop the node."""
+        """Write batches until cancelled. Disk errors propagate and must stop the node."""
         while True:
             batch = self._next
             if batch is None or self.held:

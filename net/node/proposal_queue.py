@@ -1,11 +1,10 @@
-"""What waits to be proposed: clients' writes and changes of members of this member, and what came back.
+"""The queue of writes and membership changes that are waiting to be proposed.
 
-The core takes proposals only when it knows a leader, and drops what it cannot take just then (leadership is
-being handed over; another change of members is under way). What it dropped did not happen and will not, so
-it waits here for the next try: the next tick or another leader. It is forgotten when its client has been
-answered, at its deadline at the latest. Other members' proposals that come back are kept in
-``ForwardedProposals``. What the core drops because too much waits for a majority already is refused at once
-(``refuse``).
+The core accepts proposals only when it knows a leader, and drops them during a leadership transfer or while
+another membership change is pending. A dropped proposal can never commit, so it is safe to retry at the next
+tick or leader change. It is removed once its client has a response, at its deadline at the latest. Dropped
+proposals of other members go to ``ForwardedProposals``. Proposals that exceed the limit on uncommitted
+entries are rejected immediately (``refuse``).
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ __all__ = ["ProposalQueue"]
 
 
 class ProposalQueue:
-    """The proposals of member ``member_id``, whose clients wait in ``applier``.
+    """The queued proposals of member ``member_id``; their callbacks are registered in ``applier``.
 
     Args:
-        batch_bytes: Bound of the proposals in one ``Propose``; a single one may be larger.
+        batch_bytes: Size limit of one ``Propose`` event. A single proposal may exceed it.
     """
 
     def __init__(self, member_id: int, applier: Applier, batch_bytes: int) -> None:
-        self.entries: list[bytes] = []  # the data of entries, in the order in which they were asked for
+        self.entries: list[bytes] = []  # entry data, in arrival order
         self.changes: list[ConfChange] = []
-        self.held = False  # the core dropped some: try again at the next tick or with another leader
+        self.held = False  # after a drop: wait for the next tick or leader change
         self._member_id = member_id
         self._applier = applier
         self._batch_bytes: Final = batch_bytes
@@ -40,12 +39,12 @@ class ProposalQueue:
 
     @property
     def ready(self) -> bool:
-        """There is something to try now, if there is a leader."""
+        """Whether there are proposals to submit now, provided that a leader is known."""
         others = self._forwarded
         return not self.held and bool(self.entries or self.changes or others.proposals or others.changes)
 
     def take(self) -> list[Event]:
-        """Everything, as events for the core."""
+        """Remove all proposals and return them as core events."""
         events: list[Event] = []
         if self.entries:
             entries, self.entries = self.entries, []
@@ -72,10 +71,10 @@ class ProposalQueue:
         yield Propose(tuple(batch))
 
     def hold(self, entries: Sequence[bytes], changes: Sequence[ConfChange], now: float) -> None:
-        """Take back what the core dropped, or what has not left for the leader; ``now``: monotonic seconds.
+        """Requeue proposals that the core dropped or could not forward. ``now`` is in monotonic seconds.
 
-        Other members' come back while leadership is handed over. They sent them and forgot them, so they are
-        passed on to the next leader from here.
+        Other members' proposals are dropped during a leadership transfer. Their senders keep no copy, so this
+        member forwards them to the next leader.
         """
         self.held = True
         self.entries = [data for data in entries if self._awaited(data)] + self.entries
@@ -83,33 +82,33 @@ class ProposalQueue:
         self._forwarded.keep(entries, changes, now)
 
     def refuse(self, entries: Sequence[bytes], error: RpcError) -> int:
-        """Answer the clients of what the core dropped for good; how many.
+        """Fail permanently dropped proposals and return the count.
 
-        Other members' are forgotten: nothing tells their members, so their clients run out of time.
+        Other members are not notified about their proposals, so their clients time out.
         """
         return self._applier.refuse(map(self.sequence_of, entries), error)
 
     def forget_answered(self) -> None:
-        """Drop those whose clients have been answered while they waited."""
+        """Remove the queued proposals whose clients already have a response."""
         if self.entries:
             self.entries = [data for data in self.entries if self._awaited(data)]
         if self.changes:
             self.changes = [change for change in self.changes if self._awaited(change.context)]
 
     def sweep(self, now: float) -> None:
-        """Once per tick: a new try is due, and other members' proposals are not kept for ever."""
+        """Allow a retry and remove expired proposals. Called every tick."""
         self.held = False
         self._forwarded.sweep(now)
         self.forget_answered()
 
     def sequences(self) -> Iterator[int]:
-        """The numbers under which the clients of the waiting writes are registered."""
+        """Return the sequence numbers of the queued writes."""
         return map(self.sequence_of, self.entries)
 
     def _awaited(self, data: bytes) -> bool:
         return self.sequence_of(data) in self._applier.waiters
 
     def sequence_of(self, data: bytes) -> int:
-        """The sequence of a proposal of ours; 0 for those of others."""
+        """Return the sequence number of a local proposal, or 0 for another member's."""
         member, sequence = proposer_of(data)
         return sequence if member == self._member_id else 0

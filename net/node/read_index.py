@@ -1,10 +1,11 @@
-"""Linearizable read points (ReadIndex, thesis 6.4), many readers to one round.
+"""Batched linearizable reads with ReadIndex (Raft thesis, section 6.4).
 
-A reader asks; all who asked before a round starts share its context. When the core confirms the round,
-its readers wait until the state machine has applied the confirmed index, and read. At most two rounds
-are under way, so that under load each round carries many readers. A round that nobody confirms is
-given up after ``RETRY_SECONDS`` and its readers join a new one under a new context: contexts are never
-used twice (bug zoo read-context-reused), and a reader is only ever served by a round begun after it asked.
+All reads that are queued when a round starts share its context. Once the core confirms the round, they wait
+for the state machine to apply the read index. At most 2 rounds are in flight, so batches grow with the load.
+An unconfirmed round is abandoned after ``RETRY_SECONDS`` and its reads join a new one.
+
+Invariants: a context is never reused (see the mutation read-context-reused), and a read is served only by a
+round that started after the read arrived.
 """
 
 from __future__ import annotations
@@ -32,53 +33,55 @@ class _Round:
 
 
 class ReadIndexQueue:
-    """The readers of one member. ``first_context`` starts a range that no earlier incarnation has used."""
+    """One member's pending reads. ``first_context`` starts a range that no earlier incarnation used."""
 
     def __init__(self, first_context: int) -> None:
         self._context = first_context
         self._waiting: list[tuple[Done, float]] = []
         self._rounds: dict[int, _Round] = {}
         self._confirmed: list[tuple[int, list[tuple[Done, float]]]] = []
-        self._held = False  # a round was dropped: wait for the next tick or another leader
-        self.slow = 0  # rounds given up because nobody confirmed them in time
-        self.failed = 0  # readers that had to be told an error
+        self._held = False  # after a dropped round: wait for the next tick or leader change
+        self.slow = 0  # rounds that were not confirmed in time
+        self.failed = 0  # reads that timed out
 
     @property
     def has_waiting(self) -> bool:
-        """Somebody waits and a round may start."""
+        """Whether reads are queued and a round may start."""
         return bool(self._waiting) and len(self._rounds) < ROUNDS_IN_FLIGHT and not self._held
 
     @property
     def has_confirmed(self) -> bool:
-        """Some round is confirmed and waits for the state machine."""
+        """Whether a confirmed round is waiting for the state machine."""
         return bool(self._confirmed)
 
     @property
     def readers(self) -> int:
-        """How many have asked and have no answer yet."""
+        """The number of pending reads."""
         rounds = [len(found.readers) for found in self._rounds.values()]
         return len(self._waiting) + sum(rounds) + sum([len(readers) for _, readers in self._confirmed])
 
     def ask(self, done: Done, deadline: float) -> None:
-        """Call ``done(None)`` at a linearizable point, else ``done(error)``; ``deadline``: monotonic."""
+        """Queue a read: call ``done(None)`` when it is safe, or ``done(error)``. ``deadline`` is
+        monotonic.
+        """
         self._waiting.append((done, deadline))
 
     def start_round(self, now: float) -> int:
-        """Begin a round for all who wait; the context to hand to the core."""
+        """Start a round for all queued reads and return its context."""
         self._context = context = self._context + 1
         self._rounds[context] = _Round(self._waiting, now)
         self._waiting = []
         return context
 
     def confirm(self, states: tuple[ReadState, ...]) -> None:
-        """The core has confirmed rounds; contexts given up meanwhile are ignored."""
+        """Mark rounds as confirmed, ignoring abandoned contexts."""
         for state in states:
             found = self._rounds.pop(state.context, None)
             if found is not None:
                 self._confirmed.append((state.read_index, found.readers))
 
     def release(self, applied_index: int) -> bool:
-        """Serve the confirmed readers whose index has been applied; True if there were any."""
+        """Complete the confirmed reads whose index is applied. Return whether there were any."""
         if not self._confirmed:
             return False
         ready = [readers for index, readers in self._confirmed if index <= applied_index]
@@ -91,12 +94,12 @@ class ReadIndexQueue:
         return True
 
     def drop(self, contexts: tuple[int, ...]) -> None:
-        """The core has dropped rounds: nobody can confirm them now. Try again with the next tick."""
+        """Requeue the reads of rounds that the core dropped, for a retry at the next tick."""
         self._give_up([c for c in contexts if c in self._rounds])
         self._held = True
 
     def leader_changed(self) -> None:
-        """Give up every round; a new leader is asked at once."""
+        """Abandon all rounds and retry immediately with the new leader."""
         self._give_up(list(self._rounds))
         self._held = False
 
@@ -105,7 +108,7 @@ class ReadIndexQueue:
             self._waiting = self._rounds.pop(context).readers + self._waiting
 
     def sweep(self, now: float, error: RpcError) -> None:
-        """Once per tick: give up rounds that are too old, and answer readers that are out of time."""
+        """Abandon stale rounds and fail timed-out reads. Called every tick."""
         self._held = False
         old = [c for c, r in self._rounds.items() if r.asked_at + RETRY_SECONDS <= now]
         self._give_up(old)
@@ -120,7 +123,7 @@ class ReadIndexQueue:
             done(error)
 
     def fail_all(self, error: RpcError) -> None:
-        """Answer everybody with ``error``: the member stops."""
+        """Fail all pending reads with ``error``, at shutdown."""
         self._give_up(list(self._rounds))
         everybody = self._waiting + [row for _, readers in self._confirmed for row in readers]
         self._waiting, self._confirmed = [], []

@@ -1,10 +1,10 @@
-"""Tasks that sleep until another one has work for them.
+"""Lightweight primitives for parking and waking tasks.
 
-Cheaper than an event or a channel, as a loop that is woken some ten thousand times a second wants it, and
-nothing is remembered: who works looks for work before it sleeps.
+They are cheaper than an event or channel, which matters at tens of thousands of wake-ups per second. Wake-ups
+are not remembered, so a task must check for work before it sleeps.
 
-Ctrl-C in a program with a member or client waits meanwhile, as wherever ``enable_ki_protection`` stands: who
-had said where it sleeps, and did not come to it, would be woken though it has ended.
+``enable_ki_protection`` defers KeyboardInterrupt. Without it, a task interrupted between registering and
+parking could be rescheduled after it has exited.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class _Nothing(outcome.Outcome[None]):
-    """None, again and again; ``outcome.Value`` is good for one task only."""
+    """A reusable None outcome; ``outcome.Value`` can be unwrapped only once."""
 
     __slots__ = ()
 
@@ -35,7 +35,7 @@ class _Nothing(outcome.Outcome[None]):
         return await agen.asend(None)
 
 
-#: What a task gets that is woken for no other reason than to look: for ``trio.lowlevel.reschedule``.
+#: The value to pass to ``trio.lowlevel.reschedule`` for a plain wake-up.
 NOTHING: Final = _Nothing()
 
 
@@ -56,8 +56,8 @@ class Waker:
 
     @trio.lowlevel.enable_ki_protection
     async def sleep(self) -> None:
-        """Sleep until woken or cancelled; one task at a time."""
-        assert self.task is None, "somebody sleeps here"
+        """Sleep until woken or cancelled. Only one task may sleep at a time."""
+        assert self.task is None, "another task is already sleeping on this Waker"
         self.task = trio.lowlevel.current_task()
 
         def abort(_: object) -> trio.lowlevel.Abort:
@@ -68,7 +68,7 @@ class Waker:
 
 
 class WaitList:
-    """Where any number of tasks sleep until all are woken."""
+    """A wait point for any number of tasks, which are all woken together."""
 
     __slots__ = ("_tasks",)
 
@@ -77,7 +77,7 @@ class WaitList:
 
     @trio.lowlevel.enable_ki_protection
     def wake(self) -> None:
-        """Let all who sleep go on."""
+        """Wake all waiting tasks."""
         tasks, self._tasks = self._tasks, {}
         for task in tasks:
             trio.lowlevel.reschedule(task, NOTHING)

@@ -1,1 +1,1 @@
-"""Between members: connections, frames, snapshots."""
+"""Communication between members: connections, framing and snapshot transfer."""

@@ -1,4 +1,4 @@
-"""What follows when a peer cannot be reached: how long until the next try, and when the log tells of it."""
+"""Exponential backoff for reconnecting to a peer, with rate-limited warnings."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from ..world import Clock
 
 __all__ = ["Backoff"]
 
-#: Seconds between two tries, at first and at most; each time they double.
+#: Initial and maximum retry delay in seconds. The delay doubles after each failure.
 BACKOFF_FIRST: Final = 0.05
 BACKOFF_LAST: Final = 1.0
-#: An outage of so many seconds is told of, and again each time that doubles: members do not start together.
+#: Warn after an outage of this many seconds and each time it doubles; members rarely start simultaneously.
 TOLD_SECONDS: Final = 5.0
-#: A connection that was lost sooner was none: who hangs up at once would be dialled all the time.
+#: A shorter connection does not reset the backoff, so a peer that hangs up is not redialed in a tight loop.
 STEADY_SECONDS: Final = 1.0
 
 
 class Backoff:
-    """One peer's, from the first try that fails."""
+    """Backoff state for one peer."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._end()
 
     def interrupt(self, since: float) -> None:
-        """There was a connection since then; if it was worth the name, what comes now is another outage."""
+        """Reset the backoff if the connection established at ``since`` lasted long enough."""
         if self._clock.monotonic() - since >= STEADY_SECONDS:
             self._end()
 
@@ -35,7 +35,7 @@ class Backoff:
         self._began = -1.0
 
     def is_to_be_told(self) -> bool:
-        """One more try has failed; whether that is worth a warning."""
+        """Record a failed attempt and return whether to log a warning."""
         now = self._clock.monotonic()
         if self._began < 0:
             self._began = now
@@ -45,7 +45,7 @@ class Backoff:
         return True
 
     def next_wait(self, *, refused: bool) -> float:
-        """Seconds until the next try, of which chance may take half; who was refused is in no hurry."""
+        """Return the delay in seconds, before jitter of up to 50%. A rejection selects the maximum."""
         wait = BACKOFF_LAST if refused else self._backoff
         self._backoff = min(wait * 2, BACKOFF_LAST)
         return wait

@@ -1,7 +1,7 @@
-"""One peer connection's sending half: synchronous, bounded, one write per batch while the kernel keeps up.
+"""The sending half of a peer connection: non-blocking, with a bounded buffer.
 
-``send`` hands bytes to the kernel at once; what it does not take waits for ``write_rest``, the task of
-the connection that sends the remainder. What exceeds the bound is refused, and the caller drops it.
+``send`` writes directly to the socket, and the ``write_rest`` task sends whatever the kernel did not accept.
+Data that would overflow the buffer is rejected, and the caller drops it.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ import trio
 
 from ..world import Connection
 
-if TYPE_CHECKING:  # clients use channels, too, and need not load the members' protocol
+if TYPE_CHECKING:  # clients also use channels and should not import the peer protocol
     from tercet.core.wire.peer import Frame, FrameDecoder
 
 __all__ = ["PENDING_BYTES_MAX", "Channel", "Identity", "read_frames", "until_error"]
 
 RECEIVE_BYTES: Final = 256 << 10
-#: Bytes that may wait on one connection before messages for it are dropped.
+#: Bytes buffered per connection before further messages are dropped.
 PENDING_BYTES_MAX: Final = 32 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a member is towards its peers."""
+    """The IDs with which a member identifies itself to peers."""
 
     cluster_id: int
     member_id: int
 
 
 class Channel:
-    """Bytes out over one connection; at most ``pending_max`` bytes wait."""
+    """Writes to one connection, buffering at most ``pending_max`` bytes."""
 
     def __init__(self, connection: Connection, pending_max: int) -> None:
         self.connection = connection
-        self.taken_bytes = 0  # by ``send``, so far
+        self.taken_bytes = 0  # total accepted by ``send``
         self._pending_max = pending_max
         self._pending: list[bytes] = []
         self._pending_bytes = 0
@@ -45,9 +45,9 @@ class Channel:
         self._more = trio.Event()
 
     def send(self, data: bytes) -> bool:
-        """Send all of ``data`` or, when too much waits already, nothing (False). Never waits.
+        """Accept all of ``data`` without blocking, or return False if the buffer is full.
 
-        An error of the connection is left for its reader and writer to find.
+        Connection errors are left for the reader and writer tasks to detect.
         """
         if self._sending or self._pending:
             if self._pending_bytes + len(data) > self._pending_max:
@@ -68,7 +68,7 @@ class Channel:
         return True
 
     async def write_rest(self) -> None:
-        """Send what the kernel did not take at once, until cancelled; raises ``OSError``."""
+        """Send buffered data until cancelled. Raises ``OSError`` if the connection fails."""
         while True:
             await self._more.wait()
             self._more = trio.Event()
@@ -82,7 +82,7 @@ class Channel:
 
 
 async def read_frames(connection: Connection, decoder: FrameDecoder) -> list[Frame]:
-    """At least one frame; none at the end of the stream. Raises ``PeerProtocolError``, ``OSError``."""
+    """Return at least one frame, or [] at EOF. Raises ``PeerProtocolError`` or ``OSError``."""
     while data := await connection.receive(RECEIVE_BYTES):
         frames = decoder.feed(data)
         if frames:
@@ -91,7 +91,7 @@ async def read_frames(connection: Connection, decoder: FrameDecoder) -> list[Fra
 
 
 async def until_error(write: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
-    """Run the writer of a connection; when the connection fails, end the connection's nursery."""
+    """Run a connection's writer and cancel ``scope`` if the connection fails."""
     try:
         await write()
     except (OSError, trio.ClosedResourceError):

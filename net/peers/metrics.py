@@ -1,4 +1,4 @@
-"""Bytes from and to each peer, as samples under etcd's names: read only when somebody scrapes."""
+"""Per-peer traffic metrics under etcd's names, collected at scrape time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["peer_samples"]
 
 
 def peer_samples(peers: Peers, server: PeerServer) -> Iterator[Sample]:
-    """What was sent to and received from each peer so far."""
+    """Yield the connection state and byte counters of each peer."""
     for member, peer in peers.peers.items():
         ends = (("Local", f"{peers.own_id:x}"), ("Remote", f"{member:x}"))
         yield Sample("etcd_network_active_peers", float(peer.channel is not None), ends)

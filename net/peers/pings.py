@@ -1,11 +1,11 @@
-"""How the two ends of a peer connection tell a slow one from a dead one.
+"""Keepalive for peer connections that distinguishes a slow link from a dead one.
 
-The dialler pings, and gives up when it hears nothing. But a ping waits behind all that was sent before it,
-and on a thin link a single append takes longer than anybody may be silent. So who receives much and no ping
-says unasked how far it has read. That is a sign of life unless it has read past a ping without answering:
-then a frame's length was damaged, and it takes all that comes for the rest of that frame.
+The dialer sends pings and disconnects if it receives nothing. A ping queues behind earlier data, and on a
+slow link one append can outlast the timeout. A receiver that gets data but no ping therefore sends an
+unsolicited pong with its read offset. That proves liveness unless the offset is past an unacknowledged ping:
+in that case a corrupt frame length is making the receiver consume everything as one frame.
 
-Bytes are counted from the end of the greeting, moments are monotonic seconds.
+Offsets count bytes from the end of the handshake. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ from .channel import Channel
 __all__ = ["PING_SECONDS", "Pings", "Pongs"]
 
 PING_SECONDS: Final = 1.0
-#: Pings under way on a connection; no more are sent until one is answered.
+#: Maximum number of unacknowledged pings per connection.
 PINGS_MAX: Final = 64
-#: A pong is sent unasked when the last was so long ago, and so much has come since: a trickle is no life.
+#: Send an unsolicited pong after both this much time and this much data; a trickle does not prove liveness.
 UNASKED_SECONDS: Final = 1.5 * PING_SECONDS
 UNASKED_BYTES: Final = 8 << 10
 
 
 class Pings:
-    """The dialling end; ``heard_at`` is the moment of the other's last sign of life."""
+    """The dialing side. ``heard_at`` is when the peer last proved to be alive."""
 
     def __init__(self, clock: Clock, channel: Channel) -> None:
         self._clock = clock
         self._channel = channel
-        self._open: deque[tuple[int, float]] = deque()  # where each ends, and when it was sent; oldest first
+        self._open: deque[tuple[int, float]] = deque()  # (end offset, send time), oldest first
         self.heard_at = clock.monotonic()
 
     def send(self) -> None:
-        """Ask for a sign of life, unless too much waits already."""
+        """Send a ping, unless too many are unacknowledged or the channel is full."""
         if len(self._open) < PINGS_MAX and self._channel.send(encode(Ping())):
             self._open.append((self._channel.taken_bytes, self._clock.monotonic()))
 
     def hear(self, pong: Pong) -> float | None:
-        """Take a pong; the seconds since its ping, None when it answers none."""
+        """Process a pong. Return the round-trip time in seconds, or None if it matches no ping."""
         if self._open and pong.read_bytes >= self._open[0][0]:
             return None
         self.heard_at = self._clock.monotonic()
@@ -53,20 +53,20 @@ class Pings:
 
 
 class Pongs:
-    """The accepting end."""
+    """The accepting side."""
 
     def __init__(self, clock: Clock, channel: Channel) -> None:
         self._clock = clock
         self._channel = channel
         self._read_bytes = 0
-        self._last_bytes, self._last_at = 0, clock.monotonic()  # of the last pong
+        self._last_bytes, self._last_at = 0, clock.monotonic()  # at the last pong
 
     def answer(self) -> None:
-        """A ping has come."""
+        """Respond to a ping."""
         self._send(Pong())
 
     def note_read(self, size: int) -> bool:
-        """So many more bytes were read, and the pings in them answered; whether that was worth a pong."""
+        """Record ``size`` processed bytes and return whether an unsolicited pong was sent."""
         self._read_bytes += size
         due = (
             self._read_bytes - self._last_bytes >= UNASKED_BYTES

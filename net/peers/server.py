@@ -1,10 +1,12 @@
-"""The accepting half of the peer port: who may speak to us, and what a connection may make us hold.
+"""The peer listener: handshake, admission and per-connection limits.
 
-A connection introduces itself with ``Hello`` within five seconds, or it is an HTTP request and goes to the
-handler for those. Strangers, other clusters and damaged frames are refused with a reason where the other
-end can understand one, and the connection is closed. A member that dials again may still have something
-under way on its earlier connection, a forwarded proposal that nobody repeats; and who speaks in its name need
-not be it. So an earlier connection is heard until it ends, falls silent, or too many others spoke since.
+A connection must send ``Hello`` within 5 seconds; HTTP requests go to the HTTP handler instead. Unknown
+peers, other clusters and corrupt frames are rejected, with a reason where possible, and the connection is
+closed.
+
+A new connection from a member does not close its earlier one. The earlier one may still carry a forwarded
+proposal, which is never retransmitted, and the new one may be from an impostor. It stays open until it ends,
+times out, or is displaced by too many more recently active connections.
 """
 
 from __future__ import annotations
@@ -45,28 +47,28 @@ from .v2_stats import Traffic
 
 __all__ = ["PeerServer"]
 
-CALLS_MAX: Final = 256  # under way from one peer
-MEMBER_CONNECTIONS_MAX: Final = 4  # on which one member has spoken
+CALLS_MAX: Final = 256  # in flight per peer
+MEMBER_CONNECTIONS_MAX: Final = 4  # active connections per member
 HELLO_SECONDS: Final = 5.0
-SILENCE_SECONDS: Final = 10.0  # heard nothing for so long: close
+SILENCE_SECONDS: Final = 10.0  # close a connection that is idle for this long
 
-#: What a connection raises that has ended.
+#: Exceptions raised by a closed connection.
 _GONE: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 
-#: Messages that can have the right shape and be wrong all the same.
+#: Message types that need validation beyond decoding.
 _TO_BE_CHECKED: Final = (AppendRequest, ProposeRequest, SnapshotRequest)
 
-#: Serves an HTTP request on the peer port; the bytes already read come with it.
+#: Serves HTTP on the peer port; receives the bytes that were already read.
 HttpHandler = Callable[[Connection, bytes], Awaitable[None]]
 CallHandler = Callable[[str, bytes], Awaitable[bytes]]
-#: Whether a sender with these URLs may speak to us: None, or why not.
+#: Given a sender's ID and URLs, returns None to admit it, or a rejection.
 Admission = Callable[[int, "tuple[str, ...]"], "HelloReject | None"]
-#: Serves a connection on which a member sends us a snapshot; raises ``PeerProtocolError``.
+#: Serves an incoming snapshot connection; may raise ``PeerProtocolError``.
 SnapshotHandler = Callable[[int, Connection, FrameDecoder], Awaitable[None]]
 
 
 class PeerServer:
-    """Serves what peers dial: ``deliver`` takes messages, ``answer`` answers calls or raises ``RpcError``."""
+    """Serves incoming peer connections: ``deliver`` receives messages and ``answer`` handles calls."""
 
     def __init__(
         self,
@@ -86,13 +88,13 @@ class PeerServer:
         self._deliver = deliver
         self._answer = answer
         self._http_handler = http_handler
-        self._accepted: dict[int, list[Connection]] = {}  # by member; which spoke last comes last
-        self._strangers: dict[Connection, None] = {}  # who has not shown to be a member; oldest first
-        self.received_bytes: dict[int, int] = {}  # by sender, once it has spoken
+        self._accepted: dict[int, list[Connection]] = {}  # by member, most recently active last
+        self._strangers: dict[Connection, None] = {}  # not yet admitted, oldest first
+        self.received_bytes: dict[int, int] = {}  # by sender, from its first frame
         self.received = Traffic()
 
     async def serve(self, connection: Connection) -> None:
-        """Serve one accepted connection until it ends; never raises for what the other end does."""
+        """Serve a connection until it ends. Peer misbehavior never raises an exception."""
         self._strangers[connection] = None
         try:
             await self._serve(connection)
@@ -105,7 +107,7 @@ class PeerServer:
             connection.close()
 
     def drop_a_stranger(self) -> bool:
-        """Close the oldest connection that no member has opened; False when there is none."""
+        """Close the oldest connection that is not yet admitted. Return False if there is none."""
         for connection in self._strangers:
             del self._strangers[connection]
             connection.close()
@@ -148,12 +150,12 @@ class PeerServer:
             await self._snapshot_handler(hello.sender, connection, decoder)
 
     def let_go(self, member_id: int) -> None:
-        """Close what a member has opened: it is none any more. When it dials again it is told."""
+        """Close a removed member's connections. It learns of its removal when it redials."""
         for connection in self._accepted.pop(member_id, ()):
             connection.close()
 
     async def _admit(self, connection: Connection, frames: list[Frame]) -> Hello | None:
-        """Check a hello; None after a refusal."""
+        """Complete the handshake and return the hello, or None if the peer was rejected."""
         hello = frames[0]
         if not isinstance(hello, Hello) or len(frames) != 1:
             raise PeerProtocolError("expected one hello")
@@ -167,13 +169,13 @@ class PeerServer:
         elif hello.cluster_id != mine.cluster_id:
             reason = f"cluster ID mismatch: got {hello.cluster_id:x}, this is {mine.cluster_id:x}"
         elif hello.to != mine.member_id:
-            reason = f"member ID mismatch: dialled {hello.to:x}, this is {mine.member_id:x}"
+            reason = f"member ID mismatch: dialed {hello.to:x}, this is {mine.member_id:x}"
         else:
             refusal = self._may(hello.sender, hello.peer_urls)
         if reason:
             refusal = HelloReject(reason)
         if refusal is not None:
-            self._log("refused a peer", connection, refusal.reason)
+            self._log("rejected a peer connection", connection, refusal.reason)
             await connection.send_all(encode(refusal))
             return None
         self._strangers.pop(connection, None)
@@ -209,7 +211,7 @@ class PeerServer:
                 try:
                     await connection.hear(take, urgent=True)
                 except (*_GONE, PeerProtocolError) as error:
-                    broken = error  # raised below: inside the nursery it would become a group
+                    broken = error  # re-raised below, to avoid an ExceptionGroup
                 nursery.cancel_scope.cancel()
         finally:
             self._forget(sender, connection)
@@ -217,13 +219,13 @@ class PeerServer:
             raise broken
 
     def _note_received(self, sender: int, frames: list[Frame], size: int) -> None:
-        """Count the bytes that these frames came in."""
+        """Update the traffic counters for these frames."""
         self.received_bytes[sender] = self.received_bytes.get(sender, 0) + size
         if any(map(_has_append, frames)):
             self.received.note(self._world.clock.monotonic(), size)
 
     def _note_spoken(self, sender: int, connection: Connection) -> None:
-        """A member spoke on this connection. A greeting alone does not count: anybody can repeat it."""
+        """Mark the connection as active. A handshake alone does not count, because it can be replayed."""
         spoken = self._accepted.setdefault(sender, [])
         if spoken[-1:] != [connection]:
             if connection in spoken:
@@ -244,16 +246,16 @@ class PeerServer:
             me = self._identity.member_id
             for message in frame.messages:
                 if message.sender != sender or message.to != me:
-                    raise PeerProtocolError("a message with another sender or receiver than its connection")
+                    raise PeerProtocolError("message sender or receiver does not match the connection")
                 if not _plausible(message):
-                    raise PeerProtocolError(f"a {type(message).__name__} that no member sends")
+                    raise PeerProtocolError(f"invalid {type(message).__name__}")
             self._deliver(frame.messages)
         elif isinstance(frame, Ping):
             pongs.answer()
         elif isinstance(frame, Call):
             calls.start(frame)
         else:
-            raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialling member")
+            raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialing member")
 
     async def _close_when_silent(self, heard: _Heard, scope: trio.CancelScope) -> None:
         while True:
@@ -265,7 +267,7 @@ class PeerServer:
 
 
 class _Heard:
-    """Whether anything was received since the last look."""
+    """Whether anything was received since the last idle check."""
 
     __slots__ = ("something",)
 
@@ -274,7 +276,7 @@ class _Heard:
 
 
 class _Calls:
-    """Answers the calls of one connection, a task each, a bounded number at once."""
+    """Handles the calls of one connection, each in a task, with bounded concurrency."""
 
     def __init__(self, handler: CallHandler, channel: Channel, nursery: trio.Nursery) -> None:
         self._handler = handler
@@ -307,10 +309,10 @@ def _has_append(frame: Frame) -> bool:
 
 
 def _plausible(message: Message) -> bool:
-    """Whether what has the shape of a message could be one: the core and the log must not meet what is not.
+    """Return whether a decoded message is valid. Invalid messages must not reach the core or the log.
 
-    A proposal that is not a known command, or a malformed change, would stop every member that applies it.
-    A newer member proposes a new command only after all members support it.
+    A proposal that is not a known command, or a malformed change, would stop every member that applies it. A
+    newer member proposes a new command only after all members support it.
     """
     if type(message) not in _TO_BE_CHECKED:
         return True
@@ -319,11 +321,11 @@ def _plausible(message: Message) -> bool:
         terms = [message.prev_log_term, *(entry.term for entry in entries), message.term]
         return not entries or (
             [entry.index for entry in entries] == [*range(first, first + len(entries))]
-            and terms == sorted(terms)  # in a log terms never fall, and its leader is of none before them
+            and terms == sorted(terms)  # terms never decrease and never exceed the leader's
         )
     if isinstance(message, ProposeRequest):
         return all(map(is_known_command, message.entries)) and all(map(_is_change, message.conf_changes))
-    return not isinstance(message, SnapshotRequest)  # those come with their data, on another connection
+    return not isinstance(message, SnapshotRequest)  # snapshots use a separate connection
 
 
 def _is_change(data: bytes) -> bool:

@@ -1,10 +1,9 @@
-"""Receiving a snapshot: kept aside on disk until all of it is there and checked, then handed to Raft.
+"""Receive a snapshot into a staging backend, verify it, and hand it to Raft.
 
-Nothing of the state changes while chunks arrive. Their rows go to a backend of their own as they come, so
-that memory holds a few chunks at a time; a sender that comes back after a cut is told how much is there. A
-new snapshot takes the place of one that is not complete, unless it is of an older term; so does a new
-connection for the same one. Only a complete one is told to Raft, and until Raft has either had it installed
-or does not want it (``forget``) no other is taken.
+The live state does not change during the transfer. Rows are written as they arrive, so only a few chunks are
+in memory, and a sender that reconnects resumes from the acknowledged chunk. A new snapshot replaces an
+incomplete one unless its term is older; a new connection for the same snapshot replaces the old connection.
+Once a snapshot is complete, no other is accepted until Raft installs or discards it (``forget``).
 """
 
 from __future__ import annotations
@@ -36,16 +35,16 @@ from .channel import RECEIVE_BYTES, until_error
 
 __all__ = ["SnapshotReceiver"]
 
-#: How long the sender may say nothing.
+#: Idle timeout for the sender.
 SILENCE_SECONDS: Final = 10.0
-#: How often the sender is told how much is held, even when nothing comes: the disk may take its time.
+#: Interval of keepalive acknowledgments, which continue while the disk is slow.
 HELD_SECONDS: Final = 1.0
-#: Chunks whose rows are written in one commit.
+#: Chunks written per commit.
 COMMIT_CHUNKS: Final = 8
 
 
 class _Partial:
-    """One snapshot, as much of it as there is."""
+    """A snapshot that is being received."""
 
     def __init__(self, offer: SnapshotOffer, sender: int, backend: Backend, began: float) -> None:
         self.offer = offer
@@ -56,8 +55,8 @@ class _Partial:
         self.bytes = 0
         self.checksum = 0
         self.complete = False
-        self.connection: Connection | None = None  # the one it arrives on
-        self.pending: list[tuple[Row, ...]] = []  # rows that are not in the backend yet
+        self.connection: Connection | None = None  # the current connection
+        self.pending: list[tuple[Row, ...]] = []  # rows not yet written to the backend
         self._speaking = trio.Lock()
 
     def add(self, chunk: SnapshotChunk) -> None:
@@ -67,7 +66,7 @@ class _Partial:
         self.checksum = rows_checksum(chunk.rows, self.checksum)
 
     async def say(self, connection: Connection, frame: Frame) -> None:
-        """Tell the sender, one thing after the other."""
+        """Send a frame, serialized with other senders on this transfer."""
         async with self._speaking:
             await connection.send_all(encode(frame))
 
@@ -84,9 +83,9 @@ class SnapshotReceiver:
     """The receiving side of one member.
 
     Args:
-        create: an empty backend to keep rows aside in; one at a time.
-        discard: lets such a backend go.
-        deliver: takes the message once all has arrived; ``take`` or ``forget`` follows.
+        create: Creates an empty staging backend. Only one exists at a time.
+        discard: Deletes a staging backend.
+        deliver: Called with the request when the snapshot is complete. ``take`` or ``forget`` must follow.
     """
 
     def __init__(
@@ -103,13 +102,13 @@ class SnapshotReceiver:
         self._discard = discard
         self._deliver = deliver
         self._partial: _Partial | None = None
-        self._whole: SnapshotOffer | None = None  # of the last that arrived whole
-        self._busy = trio.Lock()  # a commit is under way, or one snapshot takes another's place
+        self._whole: SnapshotOffer | None = None  # offer of the last completed snapshot
+        self._busy = trio.Lock()  # held while committing or replacing a snapshot
 
     async def serve(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
-        """Serve a connection that a member has opened for a snapshot, until it ends.
+        """Serve an incoming snapshot connection until it ends.
 
-        Raises ``PeerProtocolError`` and ``OSError`` of the connection; what has arrived until then is kept.
+        Raises ``PeerProtocolError`` or ``OSError`` if the connection fails. Received chunks are kept.
         """
         broken: Exception | None = None
         async with trio.open_nursery() as nursery:
@@ -117,13 +116,13 @@ class SnapshotReceiver:
             try:
                 await self._receive(sender, connection, decoder)
             except (OSError, trio.ClosedResourceError, PeerProtocolError) as error:
-                broken = error  # raised below: inside the nursery it would become a group
+                broken = error  # re-raised below, to avoid an ExceptionGroup
             nursery.cancel_scope.cancel()
         if broken is not None:
             raise broken
 
     async def _stay_heard(self, connection: Connection) -> None:
-        """Say again and again how much is held: who says nothing has fallen, and is sent to anew."""
+        """Acknowledge periodically so that the sender does not time out and reconnect."""
         while True:
             await self._world.clock.sleep(HELD_SECONDS)
             present = self._partial
@@ -140,7 +139,7 @@ class SnapshotReceiver:
                         if partial is None:
                             return
                     elif partial is None or partial is not self._partial:
-                        raise PeerProtocolError("another snapshot has taken this one's place")
+                        raise PeerProtocolError("superseded by another snapshot")
                     elif isinstance(frame, SnapshotChunk):
                         await self._take(partial, frame)
                     elif isinstance(frame, SnapshotEnd):
@@ -157,18 +156,18 @@ class SnapshotReceiver:
                     self._world.probe.count("etcd_network_snapshot_receive_failures", From=f"{sender:x}")
 
     def take(self, meta: SnapshotMeta) -> Backend:
-        """The rows of the snapshot that Raft wants; they are the caller's now, but ``forget`` must follow.
+        """Transfer ownership of the staged backend to the caller, which must then call ``forget``.
 
         Raises:
-            Corruption: that snapshot is not here, which it must be, as Raft has just heard of it.
+            Corruption: The snapshot that Raft requested is not staged.
         """
         partial = self._partial
         if partial is None or not partial.complete or partial.offer.request.meta != meta:
-            raise Corruption(f"the snapshot at index {meta.index} is to be installed, but it is not here")
+            raise Corruption(f"cannot install the snapshot at index {meta.index}: it is not staged")
         return partial.backend
 
     def forget(self, *, taken: bool = False) -> None:
-        """Another snapshot may be received: this one is not wanted, or it was ``taken``."""
+        """Release the completed snapshot, deleting it unless it was ``taken``, so that another can start."""
         partial = self._partial
         if partial is not None and partial.complete:
             self._partial = None
@@ -176,7 +175,7 @@ class SnapshotReceiver:
                 self._discard(partial.backend)
 
     async def _frames(self, connection: Connection, decoder: FrameDecoder) -> list[Frame]:
-        """The next ones, however slowly they come; none when the sender has closed or fallen silent."""
+        """Return the next frames, however slowly they arrive, or [] on EOF or idle timeout."""
         while True:
             data = b""
             with self._world.clock.timeout(SILENCE_SECONDS):
@@ -186,12 +185,12 @@ class SnapshotReceiver:
                 return frames
 
     async def _begin(self, sender: int, connection: Connection, offer: SnapshotOffer) -> _Partial | None:
-        """What the offer goes on with, or begins; None when it is refused."""
+        """Start or resume the offered transfer. Return None if the offer is declined."""
         request = offer.request
         if request.sender != sender or request.to != self._member_id:
-            raise PeerProtocolError("a snapshot with another sender or receiver than its connection")
+            raise PeerProtocolError("snapshot sender or receiver does not match the connection")
         present = self._partial
-        # What goes on does so at once, even while rows of it are written: who hears nothing gives up.
+        # Resume without waiting for a commit in progress, or the sender would time out.
         if present is None or present.complete or present.offer != offer:
             async with self._busy:
                 verdict = self._judge(offer)
@@ -207,9 +206,9 @@ class SnapshotReceiver:
         return present
 
     def _judge(self, offer: SnapshotOffer) -> SnapshotResult | None:
-        """What is to be said of an offer at once; None: it is wanted."""
+        """Return the immediate result for an offer, or None if the transfer should proceed."""
         present = self._partial
-        if offer == self._whole:  # the sender was cut off before it heard that
+        if offer == self._whole:  # the sender disconnected before it got the result
             return SnapshotResult("")
         if present is not None and present.complete:
             return SnapshotResult("another snapshot is being installed")
@@ -218,7 +217,7 @@ class SnapshotReceiver:
         return None
 
     async def _make_room(self, offer: SnapshotOffer) -> _Partial:
-        """What has arrived of this one; any other makes room for it."""
+        """Return the transfer state for this offer, discarding any other partial snapshot."""
         present = self._partial
         if present is not None and present.offer == offer:
             return present
@@ -238,15 +237,15 @@ class SnapshotReceiver:
 
     async def _take(self, partial: _Partial, chunk: SnapshotChunk) -> None:
         if chunk.number < partial.chunks:
-            return  # it was sent again after a cut
+            return  # duplicate after a reconnect
         if chunk.number > partial.chunks or partial.complete:
-            raise PeerProtocolError(f"chunk {chunk.number} of a snapshot, {partial.chunks} are held")
+            raise PeerProtocolError(f"received snapshot chunk {chunk.number}, expected {partial.chunks}")
         partial.add(chunk)
         if len(partial.pending) >= COMMIT_CHUNKS:
             await self._write(partial)
 
     async def _write(self, partial: _Partial) -> None:
-        """Not to be cut short: the connection may end, the rows stay."""
+        """Commit the pending rows, shielded from cancellation so that they survive a disconnect."""
         with trio.CancelScope(shield=True):
             async with self._busy:
                 if partial is self._partial:
@@ -254,8 +253,8 @@ class SnapshotReceiver:
                     started = clock.monotonic()
                     try:
                         await partial.write()
-                    except OSError as problem:  # its rows are lost: all has to be sent again
-                        self._world.probe.log("warn", "cannot keep a snapshot", error=str(problem))
+                    except OSError as problem:  # rows were lost, so the transfer must restart
+                        self._world.probe.log("warn", "failed to save a snapshot", error=str(problem))
                         self._drop(partial)
                         raise
                     self._world.probe.point("snapshot.receive.written")
@@ -267,12 +266,12 @@ class SnapshotReceiver:
         probe, sender, offer = self._world.probe, f"{partial.sender:x}", partial.offer
         await self._write(partial)
         if partial is not self._partial:
-            raise PeerProtocolError("another snapshot has taken this one's place")
+            raise PeerProtocolError("superseded by another snapshot")
         partial.complete = True
         if (end.chunks, end.checksum) != (partial.chunks, partial.checksum):
-            probe.log("warn", "a received snapshot is not what was sent", sender=sender)
+            probe.log("warn", "received snapshot failed verification", sender=sender)
             self.forget()
-            await partial.say(connection, SnapshotResult("the checksum of the snapshot does not match"))
+            await partial.say(connection, SnapshotResult("snapshot checksum mismatch"))
             return
         probe.count("etcd_network_snapshot_receive_success", From=sender)
         taken = self._world.clock.monotonic() - partial.began

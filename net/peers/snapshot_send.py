@@ -1,10 +1,9 @@
-"""Sending a snapshot to a member whose log is too far behind (figure 13 of the paper).
+"""Send a snapshot to a follower that is too far behind (Raft paper, figure 13).
 
-The state is read from a view that later commits do not change, row by row, so that no more of it is in
-memory than what the receiver has not acknowledged. When the connection is cut the sending goes on on a new
-one: the receiver tells how many chunks it holds, and what it lacks is either still in that window or not yet
-read. One snapshot at a time goes to a member, few at once to all, and none faster than a bound, so that the
-cluster's heartbeats and writes go on beside it.
+Rows are streamed from an immutable view, and only the window of unacknowledged chunks is kept in memory.
+After a disconnect, the transfer resumes on a new connection: the receiver reports its chunk count, and each
+missing chunk is either in the window or not yet read. There is one transfer per follower; concurrency and
+rate are limited so that heartbeats and writes are not starved.
 """
 
 from __future__ import annotations
@@ -36,23 +35,23 @@ from .channel import read_frames
 
 __all__ = ["OpenView", "SnapshotSender"]
 
-#: About what one chunk carries.
+#: Approximate chunk size.
 CHUNK_BYTES: Final = 256 << 10
-#: Chunks sent and not acknowledged, which are kept in memory.
+#: Maximum number of unacknowledged chunks, which are kept in memory.
 WINDOW_CHUNKS: Final = 16
-#: Snapshots under way at once; the others wait.
+#: Maximum number of concurrent transfers.
 SENDINGS_MAX: Final = 2
-#: Bytes a second of one snapshot, so that everything else has room.
+#: Rate limit per transfer.
 BYTES_PER_SECOND: Final = 64 << 20
-#: Connections in a row without a new chunk taken, after which sending is given up.
+#: Give up after this many consecutive connections without progress.
 ATTEMPTS_MAX: Final = 5
 RETRY_SECONDS: Final = 0.2
-#: How long the receiver may say nothing; it speaks every second, whatever its disk does.
+#: Idle timeout for the receiver, which acknowledges every second even if its disk is slow.
 SILENCE_SECONDS: Final = 5.0
-#: How long it may go on saying that it holds no more than before.
+#: Timeout for a receiver that acknowledges but makes no progress.
 VERDICT_SECONDS: Final = 120.0
 
-#: What ends a connection, but not the sending.
+#: Errors that end a connection but not the transfer.
 _INTERRUPTED: Final = (OSError, trio.ClosedResourceError, PeerProtocolError)
 
 
@@ -60,22 +59,22 @@ class _Unreadable(Exception):
     """The state to be sent cannot be read."""
 
 
-#: A durable state and what it stands for.
+#: Given a member ID, returns the snapshot metadata and a view of the durable state.
 OpenView = Callable[[int], "tuple[SnapshotMeta, BackendView]"]
 
 
 class PeerDialer(Protocol):
-    """What sending needs of ``net.peers.transport.Peers``."""
+    """The part of ``net.peers.transport.Peers`` that the sender uses."""
 
     async def open_for_snapshot(self, member_id: int) -> tuple[Connection, FrameDecoder]: ...
 
 
 class SnapshotSender:
-    """Sends snapshots on a leader's request, and reports how each ended.
+    """Sends snapshots for the leader and reports each result.
 
     Args:
-        open_view: the newest durable state, for a member.
-        report: told the end of each sending.
+        open_view: Opens the newest durable state for the given member.
+        report: Called when a transfer ends.
     """
 
     def __init__(
@@ -91,11 +90,11 @@ class SnapshotSender:
         self._sending: dict[int, None] = {}
 
     async def run(self) -> None:
-        """Must run while snapshots are asked for; until cancelled."""
+        """Host the transfer tasks until cancelled. Must be running for ``send`` to work."""
         await self._tasks.run()
 
     def send(self, request: SnapshotRequest) -> None:
-        """Begin to send; a sending to the same member that is under way goes on instead."""
+        """Start a transfer, unless one to the same member is in progress."""
         nursery = self._tasks.nursery
         if nursery is None:
             self._report(SnapshotSent(request.to, False))
@@ -110,7 +109,7 @@ class SnapshotSender:
         ok: bool | None = None
         try:
             while ok is None:
-                async with self._limit:  # between two tries somebody else has a turn
+                async with self._limit:  # released between attempts, so that other transfers can run
                     if sending is None:
                         started, sending = clock.monotonic(), self._begin(request)
                     ok = await sending.attempt()
@@ -121,7 +120,7 @@ class SnapshotSender:
                 probe.count("etcd_network_snapshot_send_success", To=to)
                 probe.observe("etcd_network_snapshot_send_total_duration_seconds", taken, To=to)
                 probe.log("info", "sent database snapshot", to=to, bytes=sending.bytes, seconds=taken)
-        except (OSError, _Unreadable) as problem:  # of connections it is dealt with inside
+        except (OSError, _Unreadable) as problem:  # attempt() handles connection errors
             probe.log("warn", "cannot read the snapshot to be sent", to=to, error=str(problem))
         finally:
             if sending is not None:
@@ -142,7 +141,7 @@ class SnapshotSender:
 
 
 class _Sending:
-    """One snapshot on its way to one member, over as many connections as it takes."""
+    """One snapshot transfer to one member, possibly over several connections."""
 
     def __init__(
         self,
@@ -158,28 +157,28 @@ class _Sending:
         self._peers = peers
         self._to = request.to
         self.offer = SnapshotOffer(snapshot_id, replace(request, meta=meta))
-        self.bytes = 0  # of keys and values, read so far
-        self.attempts = 0  # connections since the receiver last held more than ever before
-        self._held_most = 0  # chunks
-        self._heard = trio.Event()  # something new, since it was looked at
-        self._greeted = False  # the receiver has said, on this connection, how much it holds
-        self._ended = False  # it has been sent all, on this connection
+        self.bytes = 0  # key and value bytes read so far
+        self.attempts = 0  # connections since the last progress
+        self._held_most = 0  # highest acknowledged chunk count
+        self._heard = trio.Event()  # set on each acknowledgment
+        self._greeted = False  # the first acknowledgment arrived on this connection
+        self._ended = False  # all chunks were sent on this connection
         self._begin_reading()
 
     def _begin_reading(self) -> None:
         self._chunks = self._read_chunks()
-        self._window: deque[SnapshotChunk] = deque()  # read, and not known to be held
-        self._next = 0  # the chunk to be read next
+        self._window: deque[SnapshotChunk] = deque()  # read but not acknowledged
+        self._next = 0  # next chunk to read
         self._checksum = 0
         self._at_end = False
 
     def close(self) -> None:
-        """Let the view go."""
+        """Close the view."""
         self._chunks.close()
         self._view.close()
 
     async def attempt(self) -> bool | None:
-        """Try over one connection: whether the receiver has taken it; None: it is to be tried again."""
+        """Try one connection. Return whether the snapshot was accepted, or None to retry."""
         try:
             connection, decoder = await self._peers.open_for_snapshot(self._to)
             try:
@@ -196,7 +195,7 @@ class _Sending:
         return None if self.attempts < ATTEMPTS_MAX else False
 
     async def _over(self, connection: Connection, decoder: FrameDecoder) -> bool:
-        """Send what the receiver lacks over this connection: whether it took it. Raises when that fails."""
+        """Send the missing chunks and return whether the snapshot was accepted. Raises on failure."""
         verdict: SnapshotResult | None = None
         broken: Exception | None = None
         async with trio.open_nursery() as nursery:
@@ -206,7 +205,7 @@ class _Sending:
                 try:
                     verdict = await self._listen(connection, decoder)
                 except _INTERRUPTED as problem:
-                    broken = problem  # raised below: inside the nursery it would become a group
+                    broken = problem  # re-raised below, to avoid an ExceptionGroup
                 nursery.cancel_scope.cancel()
 
             self._greeted, self._ended = False, False
@@ -218,16 +217,16 @@ class _Sending:
                 broken = problem
             nursery.cancel_scope.cancel()
         if verdict is None:
-            raise broken or ConnectionAbortedError("it was not sent")
+            raise broken or ConnectionAbortedError("snapshot was not sent")
         if not verdict.reason:
             return True
-        if not self._ended:  # it may be wanted later
+        if not self._ended:  # a later offer may be accepted
             raise PeerProtocolError(verdict.reason)
-        self._probe.log("warn", "a snapshot was refused", to=f"{self._to:x}", error=verdict.reason)
+        self._probe.log("warn", "peer rejected a snapshot", to=f"{self._to:x}", error=verdict.reason)
         return False
 
     async def _speak(self, connection: Connection) -> None:
-        """Say all that there is to say; how long that may take decides who listens."""
+        """Send the offer, chunks and end marker. The receiving task enforces the timeouts."""
         await connection.send_all(encode(self.offer))
         await self._until(lambda: self._greeted)
         for waiting in list(self._window):
@@ -252,7 +251,7 @@ class _Sending:
         await connection.send_all(encode(SnapshotEnd(self._next, self._checksum)))
 
     def _read(self) -> SnapshotChunk | None:
-        """The next chunk. After an error there is none: that must not pass for the end, nor for a cut."""
+        """Return the next chunk or None. A read error must not look like the end or a disconnect."""
         try:
             return next(self._chunks, None)
         except OSError as problem:
@@ -263,7 +262,7 @@ class _Sending:
             await self._heard.wait()
 
     async def _listen(self, connection: Connection, decoder: FrameDecoder) -> SnapshotResult:
-        """Hear how much the receiver holds, until its verdict; raises when it is silent or stands still."""
+        """Process acknowledgments and return the result. Raises if the receiver is idle or stalled."""
         held, since = -1, self._clock.monotonic()
         while self._clock.monotonic() - since < VERDICT_SECONDS:
             answer = await self._answer(connection, decoder)
@@ -278,29 +277,29 @@ class _Sending:
                 self._greeted = True
             self._heard.set()
             self._heard = trio.Event()
-        raise ConnectionAbortedError("the receiver gets no further")
+        raise ConnectionAbortedError("the receiver is making no progress")
 
     def _resume(self, held: int) -> None:
-        """The receiver holds ``held`` chunks: go on there, or begin again when what it lacks is gone."""
+        """Resume after ``held`` chunks, or restart if the receiver has lost its data."""
         if self._next - len(self._window) <= held <= self._next:
             self._acknowledge(held)
         elif held == 0:
             self._chunks.close()
             self._begin_reading()
         else:
-            raise PeerProtocolError(f"{held} chunks are held, {self._next} were sent")
+            raise PeerProtocolError(f"receiver reports {held} chunks, but {self._next} were sent")
 
     def _acknowledge(self, held: int) -> None:
         while self._window and self._window[0].number < held:
             self._window.popleft()
 
     async def _answer(self, connection: Connection, decoder: FrameDecoder) -> SnapshotAck | SnapshotResult:
-        """The newest of what the receiver says; raises when it says nothing for so long."""
+        """Return the receiver's newest frame. Raises on EOF or idle timeout."""
         frames = []
         with self._clock.timeout(SILENCE_SECONDS):
             frames = await read_frames(connection, decoder)
         if not frames:
-            raise ConnectionAbortedError("the receiver fell silent or closed the connection")
+            raise ConnectionAbortedError("the receiver timed out or closed the connection")
         newest = frames[-1]
         if not isinstance(newest, SnapshotAck | SnapshotResult):
             raise PeerProtocolError(f"unexpected {type(newest).__name__} from the receiver of a snapshot")

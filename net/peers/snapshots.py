@@ -1,7 +1,6 @@
-"""Snapshots between members, as the node's loop sees them: sent, received, installed.
+"""The snapshot driver of one member: connects the sender, the receiver and the committer.
 
-The sending and the receiving half know rows and connections; the keeper knows what rows mean. This puts them
-together for one member.
+The sender and receiver transfer opaque rows; only the committer interprets them.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ __all__ = ["SnapshotDriver"]
 
 
 class _Keeper(Protocol):
-    """What is needed of ``net.storage.committer.Committer``."""
+    """The part of ``net.storage.committer.Committer`` that the driver uses."""
 
     def lend(self, member_id: int) -> tuple[SnapshotMeta, BackendView]: ...
 
@@ -33,11 +32,11 @@ class _Keeper(Protocol):
 
 
 class SnapshotDriver:
-    """The snapshots of one member (``net.node.interfaces.Snapshots``).
+    """Implements ``net.node.interfaces.Snapshots`` for one member.
 
     Args:
-        happen: lets an event happen to the member's core.
-        connections: opens connections to members.
+        happen: Posts an event to the member's core.
+        connections: Opens connections to other members.
     """
 
     def __init__(
@@ -54,19 +53,19 @@ class SnapshotDriver:
         self._receiver = SnapshotReceiver(
             world, member_id, keeper.receive, keeper.discard, lambda request: happen(Receive(request))
         )
-        #: Serves a connection that another member has opened for a snapshot.
+        #: Serves an incoming snapshot connection.
         self.serve: Callable[[int, Connection, FrameDecoder], Awaitable[None]] = self._receiver.serve
 
     async def run(self) -> None:
-        """Must run while the member does; until cancelled."""
+        """Run until cancelled. Must run for the member's lifetime."""
         await self._sender.run()
 
     def send(self, request: SnapshotRequest) -> None:
-        """Send a snapshot to a member; ``SnapshotSent`` happens at the end."""
+        """Start sending a snapshot, and post ``SnapshotSent`` when the transfer ends."""
         self._sender.send(request)
 
     async def install(self, meta: SnapshotMeta, hard_state: HardState) -> Machine:
-        """Put the snapshot that was received in place of state and log, durably; the machine it makes."""
+        """Durably replace state and log with the received snapshot; return the new state machine."""
         self._probe.gauge("etcd_server_snapshot_apply_in_progress_total", 1.0)
         machine = await self._keeper.install(self._receiver.take(meta), hard_state)
         self._probe.gauge("etcd_server_snapshot_apply_in_progress_total", 0.0)
@@ -75,5 +74,5 @@ class SnapshotDriver:
         return machine
 
     def forget(self) -> None:
-        """The snapshot that was received is not wanted."""
+        """Discard the received snapshot."""
         self._receiver.forget()

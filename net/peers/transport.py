@@ -1,13 +1,13 @@
-"""The transport between members: Raft messages and calls, framed over TCP, one connection each way.
+"""The peer transport: Raft messages and calls, framed over TCP, with one connection per direction.
 
-Every member dials every other one and sends on the connection it dialled; what it accepts it only reads
-(``peer_server``: it answers calls and pings there). Sending never waits: without a connection, or with
-too much waiting on it, messages are dropped, which Raft repairs. A connection on which nothing was heard
-for a while is closed by either end, so that half-open ones do not linger.
+Each member dials every other member and sends on that connection. On accepted connections it only reads and
+responds to calls and pings (``net.peers.server``). Sending never blocks: if there is no connection or its
+buffer is full, messages are dropped and Raft retransmits. Both sides close idle connections, so half-open
+ones do not linger.
 
-Who is dialled follows the cluster's members (``follow``). A member that we have not heard of yet may dial us:
-it was added, and we have not applied that. It is dialled back at the URLs it names (``meet``), or a member
-that lags could never catch up from a leader that is new.
+The set of peers tracks the cluster membership (``follow``). An unknown peer may be a member whose addition is
+not yet applied locally, so it is dialed back at its advertised URLs (``meet``). Otherwise a lagging member
+could never catch up from a newly added leader.
 """
 
 from __future__ import annotations
@@ -47,36 +47,39 @@ __all__ = ["Peer", "Peers"]
 
 CONNECT_SECONDS: Final = 5.0
 HELLO_SECONDS: Final = 5.0
-SILENCE_SECONDS: Final = 3.0  # heard nothing for so long: dial again
-#: How many that are no members, as far as we know, are dialled back at once.
+SILENCE_SECONDS: Final = 3.0  # redial if nothing is received for this long
+#: Maximum number of unknown peers that are dialed back at a time.
 STRANGERS_MAX: Final = 16
-#: Bytes of our own URLs in a hello, which is short.
+#: Size limit of the advertised URLs in a hello.
 OWN_URLS_BYTES_MAX: Final = 600
-NO_GREETING: Final = "it does not greet back: is a member there, and does it use TLS as its URL says?"
+NO_GREETING: Final = (
+    "no handshake response; check that a member listens there and that the URL scheme matches its "
+    "TLS settings"
+)
 
 
 class Peer:
-    """Another member as we dial it: its connection when there is one, and the calls under way on it."""
+    """A dialed member: its connection, if any, and the calls in flight on it."""
 
     def __init__(self, member_id: int, urls: tuple[str, ...]) -> None:
         self.member_id = member_id
         self.urls = urls
         self.channel: Channel | None = None
-        self.connected_since: float | None = None  # monotonic seconds; None: there is no connection now
-        self.scope = trio.CancelScope()  # of the task that dials it
-        self.stranger = False  # not known as a member
-        self.said: tuple[str, ...] = ()  # where it says to be: it may have moved, and we may lag
-        self.sent_bytes = 0  # of messages, since the start
-        self.sent_appends = 0  # batches that end in one
-        self.lost_appends = 0  # for want of a connection
+        self.connected_since: float | None = None  # monotonic seconds; None if disconnected
+        self.scope = trio.CancelScope()  # cancels the dial task
+        self.stranger = False  # not in the local membership
+        self.said: tuple[str, ...] = ()  # URLs from its hello, possibly newer than the membership
+        self.sent_bytes = 0  # message bytes since startup
+        self.sent_appends = 0  # batches that end with an append
+        self.lost_appends = 0  # append batches that could not be sent
         self.latency = Latency()
         self.calls: dict[int, _PendingCall] = {}
         self._attempt = 0
 
     def next_url(self) -> str:
-        """The URL to try next: where it was reached last, or else they take turns; "": there is none.
+        """Return the URL that last worked, else the next in round-robin order; "" if there is none.
 
-        What it says itself comes last: a flag that was forgotten at its start names a wrong place.
+        Self-advertised URLs come last, because they are wrong if the peer was started without the flag.
         """
         urls = tuple(dict.fromkeys((*self.urls, *self.said)))
         if not urls:
@@ -86,18 +89,18 @@ class Peer:
         return url
 
     def reached(self) -> None:
-        """It answered where it was dialled last: it is looked for there again."""
+        """Record that the last URL worked, so that it is tried first next time."""
         self._attempt -= 1
 
     def fail_calls(self) -> None:
-        """The connection is gone: whether the calls on it happened is unknown."""
+        """Fail the in-flight calls after a disconnect. Their outcome is unknown."""
         calls, self.calls = self.calls, {}
         for call in calls.values():
             call.finish(None)
 
 
 class _PendingCall:
-    """One call under way; ``answer`` None: the connection was lost."""
+    """A call in flight. ``answer`` stays None if the connection is lost."""
 
     __slots__ = ("answer", "finished")
 
@@ -111,20 +114,20 @@ class _PendingCall:
 
 
 def _nobody(member_id: int) -> None:
-    """Stand in for ``on_lost``."""
+    """Do nothing; the default ``on_lost``."""
 
 
 def _nothing() -> None:
-    """Stand in for ``on_removed``."""
+    """Do nothing; the default ``on_removed``."""
 
 
 class Peers:
-    """All peers of one member, as it dials them.
+    """The outgoing connections of one member.
 
     Args:
-        peer_urls: whom to dial at first, by id; ourselves left out.
-        own_urls: told to whom we dial.
-        dialer: how to reach a URL; None: without certificates of our own.
+        peer_urls: The initial peers by member ID. The local member is skipped.
+        own_urls: The URLs to advertise in the handshake.
+        dialer: Connects to a URL. The default presents no client certificate.
     """
 
     def __init__(
@@ -141,9 +144,9 @@ class Peers:
         self._own_urls = own_urls if sum(map(len, own_urls)) <= OWN_URLS_BYTES_MAX else ()
         self.peers: dict[int, Peer] = {}
         self.sent = Traffic()
-        #: Called with the member's id when the connection to it was lost.
+        #: Called with the member ID when a connection is lost.
         self.on_lost: Callable[[int], None] = _nobody
-        #: Called when a peer says that we are no member any more.
+        #: Called when a peer reports that this member was removed.
         self.on_removed: Callable[[], None] = _nothing
         self._nursery: trio.Nursery | None = None
         self._call_number = 0
@@ -151,16 +154,16 @@ class Peers:
 
     @property
     def own_id(self) -> int:
-        """Whose peers these are."""
+        """The local member ID."""
         return self._identity.member_id
 
-    # Who is dialled.
+    # Membership.
 
     def follow(self, peer_urls: Mapping[int, tuple[str, ...]], removed: Collection[int] = ()) -> None:
-        """Dial these members from now on, at these URLs; let go of who is a member no more.
+        """Set the members to dial and their URLs, and disconnect from former members.
 
         Args:
-            removed: who will never be a member again, strangers included.
+            removed: IDs of permanently removed members. These are dropped even if they are unknown peers.
         """
         for member_id, peer in list(self.peers.items()):
             if member_id not in peer_urls and (not peer.stranger or member_id in removed):
@@ -176,14 +179,14 @@ class Peers:
                 known.urls, known.stranger = urls, False
 
     def meet(self, member_id: int, urls: tuple[str, ...]) -> bool:
-        """Dial somebody back who says to be a member; False when there are too many of those."""
+        """Dial back an unknown peer. Return False if there are too many unknown peers."""
         if sum(peer.stranger for peer in self.peers.values()) >= STRANGERS_MAX:
             return False
         self._add(member_id, urls).stranger = True
         return True
 
     def connected_since(self, member_id: int) -> float | None:
-        """Monotonic seconds since when there has been a connection to that member; None: there is none."""
+        """Return the monotonic time at which the member connected, or None if it is disconnected."""
         peer = self.peers.get(member_id)
         return None if peer is None else peer.connected_since
 
@@ -196,7 +199,7 @@ class Peers:
     # Sending.
 
     def send(self, messages: list[Message]) -> list[Message]:
-        """Send to each peer what is for it, one write per peer; what cannot leave at all is returned."""
+        """Send messages with one write per peer. Return those that could not be sent."""
         by_peer: dict[int, list[Message]] = {}
         for message in messages:
             to = message.to
@@ -221,7 +224,7 @@ class Peers:
         return unsent
 
     async def call(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
-        """Ask another member; its answer within ``timeout`` seconds, or ``RpcError``."""
+        """Call a member and return its response, with ``timeout`` in seconds. Raises ``RpcError``."""
         peer = self.peers.get(member_id)
         if peer is None or peer.channel is None:
             raise rpc_errors.NO_LEADER.with_traceback(None)
@@ -241,10 +244,10 @@ class Peers:
             raise (RpcRejected if answer.definite else RpcUnknown)(Status(answer.code), answer.text)
         return answer.payload
 
-    # Dialling.
+    # Dialing.
 
     async def run(self) -> None:
-        """Keep a connection to every peer, until cancelled."""
+        """Maintain a connection to every peer until cancelled."""
         async with trio.open_nursery() as nursery:
             for peer in self.peers.values():
                 nursery.start_soon(self._dial_until_let_go, peer)
@@ -277,7 +280,7 @@ class Peers:
                         connection.close()
                         peer.fail_calls()
                         if since is not None:
-                            reason = "it has closed the connection"
+                            reason = "connection closed by peer"
                             outage.interrupt(since)
                             self._count_lost(peer)
                             self.on_lost(peer.member_id)
@@ -299,7 +302,7 @@ class Peers:
     async def _greet(
         self, peer: Peer, connection: Connection, *, snapshot: bool = False
     ) -> FrameDecoder | None:
-        """Introduce ourselves on a connection we dialled; None when nobody answers in time."""
+        """Perform the handshake and return the decoder, or None on timeout or EOF."""
         mine = self._identity
         hello = Hello(
             FORMAT_VERSION, mine.cluster_id, mine.member_id, peer.member_id, self._own_urls, snapshot
@@ -314,19 +317,19 @@ class Peers:
         if isinstance(first, HelloReject):
             if first.removed:
                 self.on_removed()
-            raise PeerProtocolError(f"it refuses us: {first.reason}")
+            raise PeerProtocolError(f"rejected by peer: {first.reason}")
         if not isinstance(first, HelloAck) or first.sender != peer.member_id:
-            raise PeerProtocolError("expected a welcome of the member that was dialled")
+            raise PeerProtocolError("expected a HelloAck from the dialed member")
         decoder.bytes_max = FRAME_BYTES_MAX
         peer.reached()
         return decoder
 
     async def open_for_snapshot(self, member_id: int) -> tuple[Connection, FrameDecoder]:
-        """A connection of its own to a member, over which a snapshot can be sent; the caller closes it.
+        """Open a dedicated snapshot connection to a member. The caller must close it.
 
         Raises:
-            OSError: there is no such member, or it cannot be reached or does not answer in time.
-            PeerProtocolError: it refuses us.
+            OSError: The member is unknown or unreachable, or the handshake timed out.
+            PeerProtocolError: The member rejected the handshake.
         """
         peer = self.peers.get(member_id)
         if peer is None:
@@ -339,14 +342,14 @@ class Peers:
         try:
             decoder = await self._greet(peer, connection, snapshot=True)
             if decoder is None:
-                raise ConnectionAbortedError("no answer to the hello")
+                raise ConnectionAbortedError("no handshake response")
         except BaseException:
             connection.close()
             raise
         return connection, decoder
 
     async def _dialled(self, peer: Peer, connection: Connection) -> None:
-        """Speak on a connection we dialled, until it fails or falls silent."""
+        """Run an outgoing connection until it fails or times out."""
         clock = self._world.clock
         decoder = await self._greet(peer, connection)
         if decoder is None:
@@ -363,7 +366,7 @@ class Peers:
             except (OSError, trio.ClosedResourceError):
                 pass
             except PeerProtocolError as error:
-                self._log("warn", "peer broke the protocol", peer, error=str(error))
+                self._log("warn", "peer protocol violation", peer, error=str(error))
             nursery.cancel_scope.cancel()
         self._log("warn", "lost connection to peer", peer)
 
@@ -381,7 +384,7 @@ class Peers:
                     if (seconds := pings.hear(frame)) is not None:
                         self._note_round_trip(peer, seconds)
                 else:
-                    raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialled member")
+                    raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialed member")
 
     def _note_round_trip(self, peer: Peer, seconds: float) -> None:
         peer.latency.note(seconds)

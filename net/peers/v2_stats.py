@@ -1,4 +1,4 @@
-"""How much goes between members, and how fast: for etcd's statistics of API 2."""
+"""Peer traffic and latency statistics for etcd's v2 stats API."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Final
 
 __all__ = ["Latency", "Traffic"]
 
-#: Rates are those of so many batches, the newest.
+#: Rates are computed over this many recent batches.
 _RECENT: Final = 200
-#: After so much silence they are 0.
+#: Rates drop to 0 after this much idle time.
 _QUIET_SECONDS: Final = 1.0
 
 
 class Traffic:
-    """Batches with entries in one direction. Moments are monotonic seconds."""
+    """Counts append batches in one direction. Times are monotonic seconds."""
 
     __slots__ = ("_recent", "batches")
 
@@ -24,12 +24,12 @@ class Traffic:
         self._recent: deque[tuple[float, int]] = deque(maxlen=_RECENT)
 
     def note(self, now: float, size: int) -> None:
-        """A batch of ``size`` bytes has gone by."""
+        """Record a batch of ``size`` bytes."""
         self.batches += 1
         self._recent.append((now, size))
 
     def rates(self, now: float) -> tuple[float, float]:
-        """Batches and bytes a second, of late."""
+        """Return the recent rates in batches and bytes per second."""
         recent = self._recent
         if not recent or now - recent[-1][0] > _QUIET_SECONDS or recent[-1][0] <= recent[0][0]:
             return 0.0, 0.0
@@ -38,7 +38,7 @@ class Traffic:
 
 
 class Latency:
-    """Round trips to one member, in seconds."""
+    """Round-trip times to one member, in seconds."""
 
     __slots__ = ("_squares", "_total", "count", "current", "maximum", "minimum")
 
@@ -48,7 +48,7 @@ class Latency:
         self._total = self._squares = 0.0
 
     def note(self, seconds: float) -> None:
-        """An answer has come after so long."""
+        """Record a round-trip time."""
         self.minimum = min(self.minimum, seconds) if self.count else seconds
         self.maximum = max(self.maximum, seconds)
         self.current = seconds

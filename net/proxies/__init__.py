@@ -1,1 +1,1 @@
-"""What stands in front of a cluster."""
+"""Proxies in front of a cluster: TCP gateway, gRPC proxy and v2 proxy."""

@@ -1,7 +1,7 @@
-"""``tercet gateway start``: a TCP proxy as a process of its own, with the flags of ``etcd gateway start``.
+"""``tercet gateway start``: a standalone TCP proxy with the flags of ``etcd gateway start``.
 
-The endpoints are given, or found by DNS: unless ``--insecure-discovery`` says otherwise, those that DNS names
-must show a certificate of the domain before they are used.
+Endpoints come from a flag or from DNS discovery. Unless ``--insecure-discovery`` is set, a discovered
+endpoint must present a certificate for the domain before it is used.
 """
 
 from __future__ import annotations
@@ -28,13 +28,21 @@ __all__ = ["discover_members", "gateway"]
 
 @click.command(no_args_is_help=True)
 @click.argument("action", type=click.Choice(["start"]))
-@click.option("--endpoints", default="127.0.0.1:2379", show_default=True, help="comma separated members")
+@click.option(
+    "--endpoints", default="127.0.0.1:2379", show_default=True, help="comma-separated member endpoints"
+)
 @click.option("--listen-addr", default="127.0.0.1:23790", show_default=True, help="listen address")
-@click.option("--retry-delay", default="1m0s", show_default=True, help="delay before asking failed endpoints")
-@click.option("--discovery-srv", default="", help="DNS domain that names the members")
+@click.option(
+    "--retry-delay", default="1m0s", show_default=True, help="delay before retrying failed endpoints"
+)
+@click.option("--discovery-srv", default="", help="DNS domain for SRV discovery")
 @click.option("--discovery-srv-name", default="", help="service name to query when using DNS discovery")
-@click.option("--insecure-discovery", is_flag=True, help="accept members that do not prove the domain")
-@click.option("--trusted-ca-file", default="", help="authorities that members named by DNS are checked by")
+@click.option(
+    "--insecure-discovery",
+    is_flag=True,
+    help="accept discovered endpoints without TLS verification (insecure)",
+)
+@click.option("--trusted-ca-file", default="", help="CA file for verifying discovered endpoints")
 def gateway(
     action: str,
     endpoints: str,
@@ -45,9 +53,9 @@ def gateway(
     insecure_discovery: bool,
     trusted_ca_file: str,
 ) -> None:
-    """Pass what clients send on to any member that can be reached.
+    """Forward client connections to any reachable member.
 
-    Flags may stand on either side of the word "start", as for etcd.
+    As in etcd, flags may come before or after "start".
     """
     try:
         retry_seconds = parse_duration(retry_delay)
@@ -80,10 +88,10 @@ def gateway(
 
 
 async def discover_members(world: World, domain: str, name: str, tls: ClientTls | None) -> list[Address]:
-    """The members that DNS names; with ``tls``, those that prove to be of the domain.
+    """Return the members found through DNS; with ``tls``, only those with a certificate for the domain.
 
     Raises:
-        ValueError: there are none.
+        ValueError: no member was found.
     """
     suffix = f"-{name}" if name else ""
     found = []
@@ -108,7 +116,10 @@ async def _proves_itself(world: World, address: Address, tls: ClientTls) -> bool
         (await Dialer(world, tls).dial(f"https://{address.authority}")).close()
     except (OSError, TlsError) as problem:
         world.probe.log(
-            "warn", "ignored an endpoint that failed", address=address.authority, error=str(problem)
+            "warn",
+            "ignored an endpoint that failed verification",
+            address=address.authority,
+            error=str(problem),
         )
         return False
     return True

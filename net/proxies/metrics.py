@@ -1,4 +1,4 @@
-"""The page ``/metrics`` of a proxy."""
+"""The ``/metrics`` endpoint of a proxy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["metrics_page"]
 
 
 async def metrics_page(world: World) -> Response | None:
-    """What the proxy has counted; None in a simulation, which keeps numbers elsewhere."""
+    """Render the proxy's metrics; return None in a simulation, which has no metrics registry."""
     metrics = getattr(world.probe, "metrics", None)
     if not isinstance(metrics, Metrics):
         return None

@@ -1,8 +1,8 @@
-"""A TCP proxy in front of a cluster: what clients send goes to any member that can be reached, as it is.
+"""A TCP proxy that forwards each client connection to a reachable member.
 
-Members take turns. One that refuses a connection is left out, and asked again after a while, or when no other
-is left: a proxy that was asked before its cluster was there works as soon as the cluster does. Nothing of
-what passes is understood: TLS is between the client and the member.
+Members are chosen round-robin. A member that refuses a connection is deactivated and retried periodically, or
+when no active member remains, so a proxy started before its cluster works as soon as the cluster does. The
+proxy does not inspect the traffic: TLS is end-to-end between client and member.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..world import Connection, Listener, World
 __all__ = ["TcpProxy"]
 
 PIECE_BYTES: Final = 64 * 1024
-DIAL_SECONDS: Final = 5.0  # then a member that says neither yes nor no counts as one that refuses
+DIAL_SECONDS: Final = 5.0  # a dial timeout counts as a refused connection
 
 
 @dataclass(slots=True, eq=False)
@@ -30,13 +30,13 @@ class _Endpoint:
 
 
 class TcpProxy:
-    """One proxy.
+    """A TCP proxy.
 
     Args:
-        world: whose network and clock it is.
-        endpoints: members' client addresses, at least one; whether they speak TLS does not matter.
-        retry_seconds: how often endpoints that failed are asked again.
-        most: clients at once; more are turned away.
+        world: provides the network and the clock.
+        endpoints: the members' client addresses, at least one, with or without TLS.
+        retry_seconds: the interval for retrying failed endpoints.
+        most: the maximum number of concurrent clients; more are rejected.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class TcpProxy:
         self._turn = 0
 
     async def run(self, listener: Listener) -> None:
-        """Serve until cancelled; the listener is closed then."""
+        """Serve until canceled, then close the listener."""
         shown = [endpoint.address.authority for endpoint in self._endpoints]
         try:
             async with trio.open_nursery() as nursery:
@@ -80,7 +80,7 @@ class TcpProxy:
                 member.close()
 
     async def _connect(self) -> Connection | None:
-        """A connection to the next member that takes one; None when none does."""
+        """Connect to the next reachable member; return None if there is none."""
         tried: list[_Endpoint] = []
         while (endpoint := self._next(tried)) is not None:
             tried.append(endpoint)
@@ -99,7 +99,7 @@ class TcpProxy:
         return None
 
     def _next(self, tried: Sequence[_Endpoint]) -> _Endpoint | None:
-        """The next in turn that was not tried; one that is left out only when no other remains."""
+        """Return the next untried endpoint in round-robin order; an inactive one only as a last resort."""
         last_resort = None
         for _ in self._endpoints:
             endpoint = self._endpoints[self._turn % len(self._endpoints)]
@@ -142,7 +142,7 @@ class TcpProxy:
 
 
 async def _copy(source: Connection, target: Connection, both: trio.CancelScope) -> None:
-    """Pass on one direction and its end; when it breaks, the other one ends, too."""
+    """Copy one direction and propagate its EOF. On an error, cancel both directions."""
     try:
         while data := await source.receive(PIECE_BYTES):
             await target.send_all(data)

@@ -1,1 +1,1 @@
-"""The ports of ``net/world.py`` on the real machine."""
+"""Production implementations of the ports in ``net/world.py``."""

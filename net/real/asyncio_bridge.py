@@ -36,7 +36,7 @@ class _Closed(RuntimeError):
     """The client was closed before an operation completed."""
 
     def __init__(self) -> None:
-        super().__init__("the client is closed: use it inside of `async with tercet.connect(...) as db:`")
+        super().__init__("the client is closed: use it inside `async with tercet.connect(...) as db:`")
 
 
 class TrioThread:
@@ -175,14 +175,14 @@ class _Operation:
 
 @cache
 def _is_live(kind: type) -> bool:
-    """Whether objects of a class do something that must happen on the Trio loop."""
+    """Return whether instances of a class have async behavior that must run on the Trio loop."""
     if hasattr(kind, "__aenter__") or hasattr(kind, "__anext__"):
         return True
     return any(inspect.iscoroutinefunction(getattr(kind, name, None)) for name in dir(kind))
 
 
 def show(thread: TrioThread, value: Any) -> Any:
-    """A value as asyncio may use it."""
+    """Return a value for use on asyncio, wrapped in a proxy if it has async behavior."""
     kind: type = type(value)
     return AsyncioProxy(thread, value) if _is_live(kind) else value
 
@@ -213,7 +213,7 @@ class AsyncioProxy:
         return call
 
     def _hand_over(self, value: Any) -> Any:
-        """An argument as Trio may use it."""
+        """Convert an argument for use on Trio: unwrap proxies and bridge async callbacks."""
         if isinstance(value, AsyncioProxy):
             return value._target
         if not inspect.iscoroutinefunction(value):

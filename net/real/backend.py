@@ -1,12 +1,12 @@
-"""The ``Backend`` port of ``net.world`` on this machine: LMDB.
+"""The ``Backend`` port of ``net.world``, implemented with LMDB.
 
-One file, a copy-on-write B+ tree with two alternating roots: a commit writes new pages, syncs them, and then
-writes the new root, so a crash leaves the state before or after it. Readers see the state they began with;
-the pages that such a state needs are not reused before it is let go. The file never shrinks by itself.
+LMDB is a single-file copy-on-write B+ tree with two alternating roots. A commit writes new pages, syncs them
+and then writes the new root, so it is atomic across crashes. Readers see a snapshot, whose pages are not
+reused until it is released. The file never shrinks by itself.
 
-All buckets share one tree, their names in front of the keys, so that a small database is a few pages. The map
-is far larger than any database, as it only reserves addresses: nothing has to grow at run time.
-Reads are plain memory accesses in the caller's thread; commits run in a thread of their own.
+All buckets share one tree, with the bucket name as a key prefix, so a small database takes only a few pages.
+The map only reserves address space and is far larger than any database, so it never has to grow. Reads are
+memory accesses in the caller's thread; commits run in a worker thread.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ _MAP_BYTES_LEAST = 1 << 31
 _ROOM_BYTES_LEAST = 1 << 20
 _NAME_END = b"\0"
 _AFTER_NAME_END = b"\1"
-#: Takes the bucket and the key of a damaged row.
+#: Called with the bucket and key of a corrupt row.
 OnDamage: TypeAlias = Callable[[str, bytes], object]
 
 
 @contextmanager
 def _translated(path: str) -> Iterator[None]:
-    """Raise LMDB's errors as the port's."""
+    """Translate LMDB errors into ``OSError`` and ``Corruption``."""
     try:
         yield
     except lmdb.MapFullError as problem:
-        raise OSError(errno.ENOSPC, "the map of the database is full", path) from problem
+        raise OSError(errno.ENOSPC, "the database's memory map is full", path) from problem
     except (
         lmdb.CorruptedError,
         lmdb.InvalidError,
@@ -58,7 +58,7 @@ def _translated(path: str) -> Iterator[None]:
 
 
 def _is_full(path: str) -> bool:
-    """LMDB calls a short write, which is how a full disk shows first, an input/output error."""
+    """Return whether the disk is full. LMDB reports the first symptom, a short write, as an I/O error."""
     try:
         disk = os.statvfs(os.path.dirname(path) or ".")
     except OSError:
@@ -67,7 +67,7 @@ def _is_full(path: str) -> bool:
 
 
 class _Environment:
-    """An open LMDB environment; closed when the last of its users lets go."""
+    """A reference-counted LMDB environment."""
 
     def __init__(self, path: str, on_damage: OnDamage | None) -> None:
         self.path = path
@@ -77,14 +77,14 @@ class _Environment:
         self._fill_up()
 
     def _fill_up(self) -> None:
-        """Zeros in place of what was cut from the file: reading behind its end would kill the process."""
+        """Zero-pad a truncated file, because reading the map past its end would kill the process."""
         with _translated(self.path), self.handle.begin():
             needed = (int(self.handle.info()["last_pgno"]) + 1) * int(self.handle.stat()["psize"])
         if os.path.getsize(self.path) < needed:
             os.truncate(self.path, needed)
 
     def value(self, key: bytes, stored: memoryview) -> memoryview:
-        """What was stored under a key. Raises ``Corruption``: it has changed since then."""
+        """Return the value of a stored row. Raise ``Corruption`` if its checksum does not match."""
         try:
             return unseal(key, stored)
         except ChecksumError:
@@ -98,15 +98,15 @@ class _Environment:
             ) from None
 
     def release(self) -> None:
-        """One user less."""
+        """Drop a reference, and close the environment if it was the last one."""
         self.users -= 1
         if not self.users:
             self.handle.close()
 
     def write(self, changes: Iterable[Change]) -> None:
-        """One durable commit."""
+        """Commit the changes durably."""
         with _translated(self.path):
-            # Who copied the file (``tercetctl backup``) and was killed would keep its pages for ever.
+            # Clear stale readers: a killed ``tercetctl backup`` would otherwise pin its pages forever.
             self.handle.reader_check()
             with self.handle.begin(write=True) as transaction:
                 for bucket, key, value in changes:
@@ -116,7 +116,7 @@ class _Environment:
                         transaction.put(full := _full(bucket, key), seal(full, value))
 
     def measure(self) -> tuple[int, int]:
-        """The bytes that the file takes, and those of them that are in use."""
+        """Return the file size and the size in use, in bytes."""
         with _translated(self.path), self.handle.begin():
             last, tree = int(self.handle.info()["last_pgno"]), self.handle.stat()
         page = int(tree["psize"])
@@ -125,7 +125,7 @@ class _Environment:
 
 
 class _View:
-    """A read transaction: the state as of its beginning."""
+    """A read transaction: a snapshot of the state when it started."""
 
     def __init__(self, environment: _Environment) -> None:
         self._environment: _Environment | None = environment
@@ -135,7 +135,7 @@ class _View:
             self._transaction = environment.handle.begin(buffers=True)
 
     def renew(self) -> None:
-        """Move on to the newest state."""
+        """Advance to the latest committed state."""
         assert self._environment is not None
         self._transaction.abort()
         with _translated(self._environment.path):
@@ -147,7 +147,7 @@ class _View:
         try:
             found: memoryview | None = self._transaction.get(full)
         except lmdb.Error:
-            with _translated(self._path):  # entered only on failure: this is the path of every read
+            with _translated(self._path):  # entered only on failure, because this is the hot path
                 raise
         return None if found is None or self._environment is None else self._environment.value(full, found)
 
@@ -199,16 +199,16 @@ class RealBackend:
     """An LMDB file; see ``net.world.Backend``.
 
     Args:
-        threads: for commits.
-        on_damage: called with bucket and key of a row that is not what was written, which is then given as it
-            is; None: such a row is ``Corruption``.
+        threads: Runs the commits.
+        on_damage: Called with the bucket and key of a corrupt row, which is then returned as is. If None, a
+            corrupt row raises ``Corruption``.
     """
 
     def __init__(self, path: str, threads: DiskThreads, on_damage: OnDamage | None = None) -> None:
         self._path = path
         self._threads = threads
         with suppress(FileNotFoundError):
-            os.unlink(f"{path}.defrag")  # of a defragmentation that was cut short
+            os.unlink(f"{path}.defrag")  # left by an interrupted defragmentation
         fresh = not os.path.exists(path)
         self._on_damage = on_damage
         self._environment = _Environment(path, on_damage)
@@ -251,7 +251,7 @@ class RealBackend:
         return self._sizes[1]
 
     def readers(self) -> int:
-        return self._environment.users - 1  # one is this backend itself
+        return self._environment.users - 1  # exclude the backend's own reference
 
     async def defragment(self) -> None:
         temporary = f"{self._path}.defrag"
@@ -268,7 +268,7 @@ class RealBackend:
             finally:
                 os.close(descriptor)
             with suppress(FileNotFoundError):
-                os.unlink(f"{self._path}-lock")  # views of the old file keep theirs
+                os.unlink(f"{self._path}-lock")  # open views keep the old lock file
             os.replace(temporary, self._path)
             _sync_folder(self._path)
             return _Environment(self._path, self._on_damage)
@@ -308,7 +308,7 @@ def _open(path: str) -> lmdb.Environment:
         try:
             with _translated(path):
                 return lmdb.open(path, subdir=False, map_size=size, mode=0o600)
-        except OSError as problem:  # where addresses are limited, a smaller map has to do
+        except OSError as problem:  # retry with a smaller map if address space is limited
             if size <= _MAP_BYTES_LEAST or os.strerror(errno.ENOMEM) not in str(problem):
                 raise
             size >>= 2

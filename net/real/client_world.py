@@ -1,4 +1,4 @@
-"""This machine's ports for a client: nobody watches it from inside, so nothing is logged or counted."""
+"""The production ``World`` for clients, which has no logging or metrics."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["quiet_world"]
 
 
 class _QuietProbe:
-    """Takes everything and tells nobody."""
+    """A probe that discards everything."""
 
     step = None
 
@@ -29,7 +29,7 @@ class _QuietProbe:
 
 @cache
 def quiet_world(name: str) -> World:
-    """The ports of this machine under a name."""
+    """Return the cached client world with the given name."""
     return World(
         name=name,
         clock=RealClock(),

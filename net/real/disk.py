@@ -1,6 +1,6 @@
-"""The ``Disk`` port of ``net.world`` on this machine.
+"""The ``Disk`` port of ``net.world`` on the local file system.
 
-Syncs run in threads of their own (``net.real_threads``), so that slow name lookups never stand before them.
+Syncs run in dedicated threads (``net.real.thread_pool``), so they never queue behind slow name lookups.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class RealFile:
         self._path = path
         self._descriptor = descriptor
         self._threads = threads
-        self._jobs = 0  # threads that use the descriptor now
+        self._jobs = 0  # number of threads using the descriptor
         self._close_later = False
 
     def size(self) -> int:
@@ -63,7 +63,7 @@ class RealFile:
         except OSError as problem:
             if problem.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
                 raise
-            if self.size() < size:  # a file system without fallocate: at least the length is settled
+            if self.size() < size:  # no fallocate on this file system: at least set the length
                 os.ftruncate(self._open(), size)
 
     async def sync(self) -> None:
@@ -92,7 +92,7 @@ class RealFile:
         return self._descriptor
 
     async def _job(self, work: Callable[[], None]) -> None:
-        """Run in a thread; the file is closed only after it."""
+        """Run ``work`` in a thread, deferring any close until it has finished."""
         self._jobs += 1
         try:
             await self._threads.run(work)
@@ -104,7 +104,9 @@ class RealFile:
 
 
 class _CarelessFile(RealFile):
-    """A file whose syncs do nothing: ``--unsafe-no-fsync``. What was written survives the process alone."""
+    """A file that skips syncs, for ``--unsafe-no-fsync``. Writes survive a process crash but not a power
+    cut.
+    """
 
     __slots__ = ()
 
@@ -129,7 +131,7 @@ def _write_fully(descriptor: int, offset: int, data: bytes) -> None:
 
 
 class RealLock:
-    """An advisory lock that dies with the process."""
+    """An advisory lock that is released when the process exits."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -141,11 +143,11 @@ class RealLock:
 
 
 class RealDisk:
-    """The local file system. Folders are made 0700, files 0600.
+    """The local file system. Directories are created with mode 0700 and files with 0600.
 
     Args:
-        threads: for syncs, at most at once.
-        durable: False: files that are opened are never synced, and a power cut may lose what they hold.
+        threads: Maximum number of concurrent syncs.
+        durable: If False, opened files are never synced, so a power cut may lose their contents.
     """
 
     def __init__(self, threads: int = 4, *, durable: bool = True) -> None:
@@ -162,7 +164,7 @@ class RealDisk:
         return sorted(os.listdir(path))
 
     def make_dirs(self, path: str) -> None:
-        # os.makedirs gives its mode to the last folder only.
+        # os.makedirs applies its mode only to the last directory.
         missing: list[str] = []
         while path and not os.path.isdir(path):
             missing.append(path)
@@ -190,7 +192,7 @@ class RealDisk:
         return self._file_class(path, os.open(path, flags, 0o600), self._threads)
 
     def open_backend(self, path: str) -> RealBackend:
-        from .backend import RealBackend  # who only reads and writes files need not load it
+        from .backend import RealBackend  # imported lazily: plain file access does not need LMDB
 
         return RealBackend(path, self._threads)
 

@@ -1,4 +1,4 @@
-"""SRV records from the system's name servers: the one kind of look-up that the standard library has not."""
+"""DNS SRV lookups, which the standard library does not provide."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ __all__ = ["lookup_services"]
 def lookup_services(
     name: str, *, nameservers: Sequence[str] = (), port: int = 53
 ) -> tuple[tuple[str, int], ...]:
-    """The SRV records of ``name`` as (host, port), by priority, then the heavier first. Blocks.
+    """Return the SRV records of ``name`` as (host, port), by priority and then descending weight. Blocks.
 
     Args:
         name: ``_service._proto.domain``.
-        nameservers: addresses to ask instead of the system's.
-        port: of those.
+        nameservers: Addresses to query instead of the system's name servers.
+        port: The port of ``nameservers``.
 
     Raises:
-        OSError: there are none, or nobody answered.
+        OSError: There are no records, or no name server responded.
     """
-    import dns.exception  # only here: a member seldom needs it
+    import dns.exception  # imported lazily: members rarely need it
     import dns.resolver
 
     try:

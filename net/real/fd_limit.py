@@ -1,4 +1,4 @@
-"""How many files and connections the system lets this process have open."""
+"""The process's file descriptor limit (RLIMIT_NOFILE)."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import Final
 
 __all__ = ["open_files_limit", "raise_open_files_limit"]
 
-#: What systems take that call their hard limit infinite and refuse an infinite soft one.
+#: Fallback for systems that report an infinite hard limit but reject an infinite soft limit.
 _MODEST: Final = 10_240
 
 
 def open_files_limit() -> int:
-    """The soft limit: the one that counts."""
+    """Return the soft limit, which is the one enforced."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 1 << 20 if soft == resource.RLIM_INFINITY else soft
 
 
 def raise_open_files_limit() -> None:
-    """Raise the soft limit as far as we may.
+    """Raise the soft limit as far as permitted.
 
-    It is 1024 in a usual shell, for programs that call select(); a server that does not may have more.
+    Shells usually set it to 1024 for the sake of select(), which this server does not use.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in (hard, _MODEST):

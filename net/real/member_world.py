@@ -1,4 +1,4 @@
-"""This machine's ports for a member: with a log, and with metrics of the process that it runs in."""
+"""The production ``World`` for members, with logging and process metrics."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ __all__ = ["member_world"]
 
 
 def member_world(config: MemberConfig, environment: Mapping[str, str] | None = None) -> World:
-    """Make the world of a real member as its flags want it; ``environment`` None: the process's own.
+    """Create a member's world from its configuration. ``environment`` defaults to the process's.
 
     Raises:
-        OSError: a file of its log cannot be opened.
+        OSError: A log output file cannot be opened.
     """
     world = real_world(
         config.name,
@@ -36,5 +36,5 @@ def member_world(config: MemberConfig, environment: Mapping[str, str] | None = N
         ProcessCollector(registry=metrics.registry)
         metrics.add_source(runtime_samples)
     if config.unsafe_no_fsync:
-        world.probe.log("warn", "the log is never synced (--unsafe-no-fsync): a power cut may lose data")
+        world.probe.log("warn", "WAL fsync is disabled (--unsafe-no-fsync): a power cut may lose data")
     return world

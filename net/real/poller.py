@@ -21,14 +21,14 @@ import trio
 
 __all__ = ["forget", "hear"]
 
-#: Connections served before other tasks have their turn, and seconds: each may bring hundreds of requests.
+#: Connections per poll, and seconds before yielding to other tasks. Each may carry hundreds of requests.
 AT_ONCE: Final = 64
 TURN_SECONDS: Final = 0.01
-#: While some are served others send theirs. So long they are served, too: another look at the sockets costs
-#: a tenth of a turn of the scheduler.
+#: Keep polling for this long to pick up requests that arrive during a batch. Another poll costs about 10% of
+#: a scheduler iteration.
 MORE_SECONDS: Final = 0.001
-#: Who was just answered asks again within a moment, and a group of puts that lacks some of them costs a sync
-#: more: so many looks (a microsecond each) are taken for them.
+#: Extra polls (about 1 us each) for clients that just got a response. They usually send again immediately,
+#: and a group commit that misses them costs another fsync.
 LOOKS: Final = 50
 RECEIVE_BYTES: Final = 64 * 1024
 
@@ -97,13 +97,13 @@ class _Ear:
     async def hear(self, sock: socket.socket, take: Take) -> None:
         descriptor, reader = sock.fileno(), _Reader(sock, take)
         if descriptor in self._heard:
-            raise trio.BusyResourceError("another task hears this connection")
+            raise trio.BusyResourceError("another task is receiving on this connection")
         if self._host is None:
             self._host = reader
         try:
             try:
                 self._epoll.register(descriptor, select.EPOLLIN)
-            except OSError as problem:  # the kernel has no room for it
+            except OSError as problem:  # the kernel is out of resources
                 raise trio.BrokenResourceError(str(problem)) from problem
             self._heard[descriptor] = reader
             if self._host is not reader:

@@ -1,6 +1,6 @@
-"""Checksums for the rows of a backend: LMDB has none, and would give back a flipped bit as if it were right.
+"""Row checksums for the backend. LMDB has none and would silently return corrupt data.
 
-A stored row is a marker byte, CRC-32C over its key and its value, and the value.
+A stored row consists of a marker byte, a CRC-32C of the key and value, and the value.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ __all__ = ["SEAL_BYTES", "ChecksumError", "seal", "unseal"]
 
 _MARK: Final = 0xC1
 _HEAD: Final = Layout(">BI")
-#: What a seal takes in front of the value.
+#: Size of the header that precedes the value.
 SEAL_BYTES: Final = _HEAD.size
 
 
 class ChecksumError(Exception):
-    """A row is not what was written."""
+    """A row does not match its checksum."""
 
 
 def seal(key: bytes, value: bytes) -> bytes:
-    """The value as it is stored under that key."""
+    """Return the value prefixed with its checksum header."""
     return _HEAD.pack(_MARK, google_crc32c.extend(google_crc32c.value(key), value)) + value
 
 
 def unseal(key: bytes, stored: memoryview) -> memoryview:
-    """The value of a stored row, without a copy.
+    """Verify a stored row and return its value without copying.
 
     Raises:
-        Unsealed: key or value have changed since they were written.
+        ChecksumError: The key or value is corrupt.
     """
     if len(stored) < _HEAD.size or stored[0] != _MARK:
         raise ChecksumError

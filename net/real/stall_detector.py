@@ -18,9 +18,9 @@ from ..world import Probe
 
 __all__ = ["watch_standstill"]
 
-#: Between two questions for a sign of life.
+#: Interval between pings of the event loop.
 ASK_SECONDS: Final = 1.0
-#: Questions in a row without an answer that are worth a warning, and another each time that doubles.
+#: Warn after this many consecutive missed pings, and again each time the count doubles.
 LATE_TIMES: Final = 3
 
 
@@ -42,7 +42,7 @@ def watch_standstill(probe: Probe) -> Iterator[None]:
                 token.run_sync_soon(alive.set)
             except trio.RunFinishedError:
                 return
-            # Counted in waits: a process that was stopped has missed one, however long that was.
+            # Count waits, not time: a suspended process misses only one, however long it was stopped.
             missed, due = 0, LATE_TIMES
             while not alive.wait(ASK_SECONDS):
                 missed += 1

@@ -30,7 +30,7 @@ _STACK_FRAMES: Final = 20  # the innermost ones
 
 _COMMAND: Final = (
     "a state machine command has not returned and blocks this member; a restart applies the entry again."
-    ' See "A command that does not finish" in docs/machines.md'
+    ' See "A command that does not finish" in docs/state-machines.md'
 )
 _QUERY: Final = "a state machine query has not returned and blocks this member; a restart ends it"
 

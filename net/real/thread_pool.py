@@ -1,11 +1,11 @@
-"""Threads for what blocks, with a hand-off that costs little.
+"""A thread pool for blocking disk operations, with a low-overhead handoff.
 
-Every group of puts waits for one sync in a thread, so going there and back is on the path of each. Trio's own
-way names the thread, copies the context and waits for a limiter, which is 60 us of CPU and several turns of
-the scheduler; here a job and its waiting task go into the queue of a thread that is idle, and one call brings
-the task back: 28 us. (Measured with nothing to do in the thread.)
+Every group commit waits for an fsync in a thread, so the round trip is on the write path. ``trio.to_thread``
+names the thread, copies the context and acquires a limiter, which costs 60 us of CPU and several scheduler
+iterations. This pool queues the job directly to an idle thread and wakes the task with one call, which costs
+28 us (both measured with an empty job).
 
-A thread that has had nothing to do for a while ends.
+Idle threads exit after a timeout.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _IDLE_SECONDS: Final = 10.0
 
 
 class DiskThreads:
-    """Runs jobs in threads, ``most`` at a time; the others wait for their turn. Belongs to one Trio run."""
+    """Runs up to ``most`` jobs concurrently in threads and queues the rest. Bound to one Trio run."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -38,7 +38,7 @@ class DiskThreads:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, job: Callable[[], T]) -> T:
-        """Call ``job`` in a thread, and wait for its end even when cancelled: nothing is left half-way."""
+        """Run ``job`` in a thread and return its result. Cancellation is checked only on entry."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while self._busy >= self._most:
             self._waiting.append(trio.lowlevel.current_task())
@@ -63,7 +63,7 @@ def _not_now(_: Any) -> trio.lowlevel.Abort:
 
 
 class _Worker:
-    """A thread and its queue. It puts itself into ``idle`` after each job."""
+    """A worker thread and its job queue. It adds itself to ``idle`` after each job."""
 
     def __init__(self, idle: list[_Worker]) -> None:
         self.jobs: SimpleQueue[tuple[Callable[[], Any], trio.lowlevel.Task, trio.lowlevel.TrioToken]] = (
@@ -79,11 +79,11 @@ class _Worker:
             except Empty:
                 try:
                     self._idle.remove(self)
-                except ValueError:  # somebody has just taken this one: the job is on its way
+                except ValueError:  # a caller has just claimed this worker and is about to queue a job
                     continue
                 return
             result = outcome.capture(job)
             self._idle.append(self)
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(trio.lowlevel.reschedule, task, result)
-            del job, task, token, result  # not kept until the next job
+            del job, task, token, result  # drop the references while idle

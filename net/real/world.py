@@ -1,7 +1,7 @@
-"""The ports of ``net.world`` on this machine: real sockets, a real disk, the system's clocks.
+"""Production implementations of the ports of ``net.world``: sockets, disk and system clocks.
 
-This and ``real_disk`` are the only driver modules that touch ``os``, ``socket`` and ``time``. Sockets are raw
-and non-blocking, waited on through ``trio.lowlevel``: an echo costs 20 µs, through ``SocketStream`` 37.
+Drivers reach ``os``, ``socket`` and ``time`` only through this package. Sockets are raw and non-blocking and
+are awaited through ``trio.lowlevel``: an echo costs 20 µs, compared with 37 µs through ``SocketStream``.
 """
 
 from __future__ import annotations
@@ -48,17 +48,17 @@ __all__ = [
 
 T = TypeVar("T")
 
-#: accept() errors that pass by themselves: the connection died, its network did or a rule of the system's
-#: forbids it (Linux hands such errors on, see accept(2)), or the process is short of something.
+#: Transient accept() errors: the pending connection or its network failed, or a firewall rule rejected it
+#: (Linux passes these through, see accept(2)), or the process is short of resources.
 _ACCEPT_AGAIN = frozenset({
     errno.ECONNABORTED, errno.EPROTO, errno.EINTR, errno.EPERM, errno.ENETDOWN, errno.ENOPROTOOPT,
     errno.EHOSTDOWN, errno.ENONET, errno.EHOSTUNREACH, errno.EOPNOTSUPP, errno.ENETUNREACH, errno.ETIMEDOUT,
 })  # fmt: skip
 _ACCEPT_LATER = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
-#: Options of all TCP connections; a listener hands them down to what it accepts. Who vanishes without a word
-#: is noticed after four and a half minutes, as by etcd: a client that only waits for an answer of ours then
-#: holds no place any longer, and who waits for an event of a server asks another one.
+#: Options for all TCP connections; accepted sockets inherit them from the listener. As in etcd, keepalive
+#: detects a vanished peer after 4.5 minutes. A server then frees the connection's slot, and a client that is
+#: waiting for events fails over to another server.
 _OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -67,7 +67,7 @@ _OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 8),
 )
 
-#: Connections that one turn of the scheduler accepts. A turn each made a crowd wait until it dialled again.
+#: Connections accepted per scheduler iteration. With one per iteration, bursts of clients had to redial.
 ACCEPTED_AT_ONCE: Final = 32
 
 
@@ -90,7 +90,9 @@ class RealConnection:
     __slots__ = ("_awaited", "_closed", "_descriptor", "_heard", "_remote", "_socket")
 
     def __init__(self, sock: socket.socket, remote: object = None) -> None:
-        """``remote``: of a socket that was accepted, and has its listener's options."""
+        """Wrap a socket. Pass ``remote`` for an accepted socket, which has inherited its listener's
+        options.
+        """
         sock.setblocking(False)
         if remote is None and sock.family in (socket.AF_INET, socket.AF_INET6):
             for level, option, value in _OPTIONS:
@@ -98,11 +100,11 @@ class RealConnection:
         self._socket = sock
         self._descriptor = sock.fileno()
         self._closed = False
-        self._awaited = False  # Trio knows the socket
+        self._awaited = False  # the socket has been registered with Trio
         self._heard = False
         try:
             self._remote = _join(sock.getpeername() if remote is None else remote)
-        except OSError:  # already reset: the first use will say so
+        except OSError:  # already reset; the first use reports the error
             self._remote = "unknown:0"
 
     @property
@@ -162,7 +164,7 @@ class RealConnection:
     def close_sending(self) -> None:
         if self._closed:
             raise trio.ClosedResourceError("this connection was already closed")
-        with contextlib.suppress(OSError):  # the other end may have gone
+        with contextlib.suppress(OSError):  # the peer may have disconnected
             self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
@@ -176,7 +178,7 @@ class RealConnection:
 
 
 class RealListener:
-    """A listening socket; ``path`` is that of a Unix socket, removed at the end."""
+    """A listening socket. ``path`` is set for a Unix socket and is unlinked on close."""
 
     __slots__ = ("_address", "_at_once", "_closed", "_descriptor", "_path", "_socket")
 
@@ -184,7 +186,7 @@ class RealListener:
         self._socket = sock
         self._descriptor = sock.fileno()
         self._closed = False
-        self._at_once = 0  # accepted; counted on and on
+        self._at_once = 0  # total connections accepted
         self._path = path
         self._address = path or _join(sock.getsockname())
 
@@ -193,7 +195,7 @@ class RealListener:
         return self._address
 
     async def accept(self) -> RealConnection:
-        """The next connection; others have their turn when none waits, and after ``ACCEPTED_AT_ONCE``."""
+        """Return the next connection. Yield when none is pending and after every ``ACCEPTED_AT_ONCE``."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while not self._closed:
             try:
@@ -224,13 +226,13 @@ class RealListener:
 
 
 def _is_answered(path: str) -> bool:
-    """Somebody listens on this Unix socket."""
+    """Return whether a process is listening on this Unix socket."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
             probe.connect(path)
         except BlockingIOError:
-            return True  # its queue is full
+            return True  # its backlog is full
         except OSError:
             return False
     return True
@@ -282,7 +284,7 @@ class RealNetwork:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
-            sock.connect(path)  # never waits: the kernel has room for us, or says at once that it has not
+            sock.connect(path)  # never blocks: it fails immediately if the backlog is full
             await trio.lowlevel.checkpoint()
         except OSError as problem:
             sock.close()
@@ -335,7 +337,7 @@ _Address: TypeAlias = tuple[socket.AddressFamily, tuple[str, int]]
 
 
 async def _resolve(host: str, port: int, *, listening: bool) -> list[_Address]:
-    """Addresses of a host, IPv4 first; numeric ones without a thread."""
+    """Resolve a host, with IPv4 addresses first. Numeric addresses do not need a thread."""
     host = host.strip("[]")
     if not host:
         host = "0.0.0.0" if listening else "127.0.0.1"
@@ -352,7 +354,7 @@ async def _resolve(host: str, port: int, *, listening: bool) -> list[_Address]:
 
 
 def _join(address: object) -> str:
-    """``host:port`` of a socket address, IPv6 in brackets; a Unix socket's path as it is."""
+    """Format a socket address as ``host:port``, with IPv6 in brackets. A Unix path is returned unchanged."""
     if not isinstance(address, tuple):
         return str(address) or "local:0"
     host, port = str(address[0]), int(address[1])
@@ -360,7 +362,7 @@ def _join(address: object) -> str:
 
 
 class RealRng:
-    """Named random streams from one seed; None draws the seed from the system."""
+    """Named random streams derived from one seed. If the seed is None, it comes from the OS."""
 
     def __init__(self, seed: int | None = None) -> None:
         self._secrets = random.SystemRandom() if seed is None else None
@@ -377,20 +379,20 @@ class RealRng:
 
 
 class RealCompute:
-    """Calculations in threads, a few at a time."""
+    """Runs CPU-bound functions in a limited number of threads."""
 
     def __init__(self) -> None:
         self._limiter: trio.CapacityLimiter | None = None
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Call ``function`` in a thread; one that is given up on runs to its end."""
+        """Call ``function`` in a thread. If the caller is canceled, the function still runs to completion."""
         if self._limiter is None:
             self._limiter = trio.CapacityLimiter(max(1, (os.cpu_count() or 2) - 1))
         return await trio.to_thread.run_sync(function, limiter=self._limiter, abandon_on_cancel=True)
 
 
 class RealProbe:
-    """Logs and metrics of a real member; ``step`` is set from outside when a trace is wanted."""
+    """Logging and metrics of a real member. Set ``step`` to record a trace."""
 
     __slots__ = ("_count", "_gauge", "_log", "_observe", "metrics", "point", "step")
 
@@ -398,7 +400,7 @@ class RealProbe:
         self._log = log
         self.metrics = metrics
         self.step: Callable[[object, object, object], None] | None = None
-        #: Called at named points with their names (``net.failpoints``).
+        #: Called with the name of each failpoint that is hit (``net.failpoints``).
         self.point: Callable[[str], None] = _pass_by
         self._count = metrics.count
         self._gauge = metrics.gauge
@@ -410,7 +412,7 @@ class RealProbe:
             self._log.log(level, message, fields, f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}")
 
     def set_log_level(self, level: str) -> None:
-        """Log from this level on; one of ``log.LEVELS``."""
+        """Set the minimum log level to one of ``log.LEVELS``."""
         self._log.set_level(level)
 
     def count(self, metric: str, amount: float = 1.0, /, **labels: str) -> None:
@@ -424,7 +426,7 @@ class RealProbe:
 
 
 def _pass_by(name: str) -> None:
-    """Nothing happens at named points on a real machine, unless a test asks for it."""
+    """Do nothing: failpoints are inactive in production unless a test enables them."""
 
 
 def real_world(
@@ -438,19 +440,19 @@ def real_world(
     environment: Mapping[str, str] | None = None,
     reuse_port: bool = False,
 ) -> World:
-    """Make the world of a member or client on this machine.
+    """Create the production world for a member or client.
 
     Args:
-        name: the member's name.
-        seed: of the random streams; None draws one.
-        log_level: lowest level that is logged.
+        name: The member's name.
+        seed: Seed of the random streams. None uses a random seed.
+        log_level: The minimum level to log.
         log_format: json or console.
-        durable: False: see ``RealDisk``.
-        write_log: takes finished log lines; None writes them to standard error.
-        environment: the environment variables; None takes the process's own.
-        reuse_port: other processes that ask for it may listen on our ports, too.
+        durable: See ``RealDisk``.
+        write_log: Receives formatted log lines. None writes them to standard error.
+        environment: The environment variables. None uses the process's.
+        reuse_port: Set SO_REUSEPORT, so that other processes that set it may listen on the same ports.
     """
-    from ..telemetry.metrics import Metrics  # takes a while, and those who only dial need none
+    from ..telemetry.metrics import Metrics  # slow to import, and clients do not need it
 
     clock = RealClock()
     probe = RealProbe(

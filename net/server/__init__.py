@@ -1,1 +1,1 @@
-"""What a client of etcd sees: gRPC services and HTTP."""
+"""The client-facing server: etcd's gRPC services and HTTP endpoints."""

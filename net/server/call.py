@@ -1,8 +1,8 @@
-"""What a service sees of one RPC, whichever door it came through.
+"""The transport-independent interface between an RPC and its service.
 
-The gRPC front (``front.py``) and the JSON gateway (``gateway.py``) both build these, so a service is
-written once. A unary handler is a plain function: it may answer at once, or keep the call and answer
-later from the node's loop. No task exists per unary request (measured: 18 µs with a task, 5.6 without).
+The gRPC server (``net.server.grpc``) and the JSON gateway (``net.server.gateway``) both implement it, so each
+service is written once. A unary handler is a plain function that responds immediately or later, from the
+node's loop. No task is created per unary request (measured: 18 µs with a task, 5.6 µs without).
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ __all__ = ["Client", "Methods", "StreamCall", "StreamHandler", "UnaryCall", "Una
 
 
 class Client(Protocol):
-    """Who asks: one connection. Hashable."""
+    """One client connection. Hashable."""
 
     @property
     def is_behind(self) -> bool:
-        """It has not read what it was answered: long answers should wait."""
+        """Whether the client has unread responses, in which case large responses should wait."""
 
     def when_read(self, callback: Callable[[], None]) -> None:
-        """Call back once, when it is behind no more, or gone; for one caller at a time."""
+        """Call ``callback`` once, when the client catches up or disconnects. One waiter at a time."""
 
 
 class UnaryCall(Protocol):
-    """One request with one answer: exactly one of ``reply`` and ``fail`` must be called, once.
+    """A unary RPC. The handler must call either ``reply`` or ``fail``, exactly once.
 
-    Answering a call whose client has gone is harmless.
+    Responding after the client has disconnected is harmless.
     """
 
     @property
     def message(self) -> bytes:
-        """The serialised request."""
+        """The serialized request."""
 
     @property
     def metadata(self) -> Mapping[str, str]:
@@ -43,28 +43,28 @@ class UnaryCall(Protocol):
 
     @property
     def client_common_name(self) -> str:
-        """Whom the client's certificate names; empty when there is none, and for calls of the gateway."""
+        """The common name of the client certificate; empty if there is none and for gateway calls."""
 
     @property
     def deadline(self) -> float | None:
-        """The member's monotonic time when the client stops waiting; None: never."""
+        """The client's deadline on the member's monotonic clock, or None."""
 
     @property
     def answered(self) -> bool:
-        """The call was answered, or nobody waits for an answer any more."""
+        """Whether the call has completed or the client has abandoned it."""
 
     def reply(self, message: bytes) -> None:
-        """Answer with a serialised response (status OK)."""
+        """Send a serialized response with status OK."""
 
     def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        """As ``reply`` with a response too large to be copied at once, in pieces of about a megabyte."""
+        """Like ``reply``, for a response too large to copy at once. Parts are about 1 MB each."""
 
     def fail(self, code: int, message: str) -> None:
-        """Answer with a gRPC status code 1..16 and etcd's text."""
+        """Fail the call with a gRPC status code (1..16) and etcd's error message."""
 
 
 class StreamCall(Protocol):
-    """A streaming RPC; its handler runs as a task of the connection and is cancelled with the stream."""
+    """A streaming RPC. Its handler runs in a task of the connection and is cancelled with the stream."""
 
     @property
     def metadata(self) -> Mapping[str, str]: ...
@@ -73,13 +73,13 @@ class StreamCall(Protocol):
     def client_common_name(self) -> str: ...
 
     async def receive(self) -> bytes | None:
-        """The next serialised request; None once the client has half-closed."""
+        """Return the next serialized request, or None once the client has half-closed."""
 
     async def send(self, message: bytes) -> None:
-        """Send one response; waits while the client's flow-control window is closed."""
+        """Send one response, waiting while the client's flow-control window is closed."""
 
     def finish(self, code: int = 0, message: str = "") -> None:
-        """End the stream with a status; returning from the handler finishes with OK."""
+        """End the stream with a status. Returning from the handler ends it with OK."""
 
 
 UnaryHandler: TypeAlias = Callable[[UnaryCall], None]
@@ -87,7 +87,7 @@ StreamHandler: TypeAlias = Callable[[StreamCall], Awaitable[None]]
 
 
 class Methods(Protocol):
-    """The services by path, e.g. ``/etcdserverpb.KV/Put``."""
+    """RPC handlers by path, such as ``/etcdserverpb.KV/Put``."""
 
     @property
     def unary(self) -> Mapping[str, UnaryHandler]: ...

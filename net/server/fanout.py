@@ -1,8 +1,7 @@
-"""One event may be for thousands, and telling each costs a write to its connection.
+"""Notify many recipients in bounded batches, yielding to the scheduler between batches.
 
-So they take turns: some are told at once, the others a few in each turn of the scheduler, between everything
-else that the member does. Told in one go, twenty thousand would keep a leader from its heartbeats for so long
-that the others elect another one.
+Each notification costs a socket write. Notifying 20,000 watchers without yielding would delay a leader's
+heartbeats long enough to trigger an election.
 """
 
 from __future__ import annotations
@@ -17,31 +16,31 @@ __all__ = ["TOLD_AT_ONCE", "Fanout"]
 
 T = TypeVar("T")
 
-#: How many are told in one turn of the scheduler.
+#: Notifications per scheduler iteration.
 TOLD_AT_ONCE: Final = 256
 
 
 class Fanout(Generic[T]):
-    """Those who are to be told. ``run`` must be running. Args: ``tell``: tells one; never raises."""
+    """A queue of recipients. ``run`` must be running. The ``tell`` callback must not raise."""
 
     def __init__(self, tell: Callable[[T], None]) -> None:
         self._tell = tell
         self._line: OrderedDict[T, None] = OrderedDict()
-        self._room = TOLD_AT_ONCE  # in this turn
+        self._room = TOLD_AT_ONCE  # remaining in this iteration
         self._wake = trio.lowlevel.ParkingLot()
 
     def tell(self, one: T) -> None:
-        """Tell ``one`` now or in a later turn; once, if it is asked for again before."""
+        """Notify ``one`` now or in a later iteration. Repeated pending notifications are coalesced."""
         if self._room and not self._line:
             self._room -= 1
             self._tell(one)
         else:
             self._line[one] = None
-        if self._room < TOLD_AT_ONCE // 2:  # the next turn begins with all of it
+        if self._room < TOLD_AT_ONCE // 2:  # refill the budget for the next iteration
             self._wake.unpark()
 
     async def run(self) -> None:
-        """Tell those who wait in line, until cancelled."""
+        """Notify queued recipients until cancelled."""
         line = self._line
         while True:
             self._room = TOLD_AT_ONCE

@@ -1,4 +1,4 @@
-"""What a request makes go wrong in a handler ends its connection, not the member."""
+"""Error isolation: an exception in an HTTP handler closes its connection instead of stopping the member."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from ..world import Connection, World
 
 __all__ = ["Http1Handler", "sparing_the_member"]
 
-#: Serves a connection that speaks HTTP/1.1; gets the bytes that were read so far.
+#: Serves an HTTP/1.1 connection; receives the bytes that were already read.
 Http1Handler: TypeAlias = Callable[[World, Connection, bytes], Awaitable[None]]
 
-_TOLD_CHARACTERS: Final = 4000  # of a fault's traceback, the last
+_TOLD_CHARACTERS: Final = 4000  # logged from the end of a traceback
 
 
 def sparing_the_member(handler: Http1Handler) -> Http1Handler:
-    """The same handler, but its faults are told and raised no further.
+    """Wrap ``handler`` so that its exceptions are logged instead of raised.
 
-    What says that the member cannot be trusted any more stops the member, as everywhere.
+    ``Corruption`` and ``CannotApply`` still propagate and stop the member.
     """
 
     async def spare(world: World, connection: Connection, first: bytes) -> None:
@@ -32,6 +32,8 @@ def sparing_the_member(handler: Http1Handler) -> Http1Handler:
             if group.subgroup((Corruption, CannotApply)) is not None:
                 raise
             told = "".join(traceback.format_exception(error))[-_TOLD_CHARACTERS:]
-            world.probe.log("error", "a request met a fault", remote=connection.remote, error=told)
+            world.probe.log(
+                "error", "unhandled exception in a request handler", remote=connection.remote, error=told
+            )
 
     return spare

@@ -1,4 +1,4 @@
-"""What clients may cost a server, by default and by a member's flags."""
+"""Resource limits for client connections: defaults and their mapping from flags."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ __all__ = ["ServerLimits", "front_limits"]
 
 _KEEPALIVE_SECONDS_MIN = 1.0  # gRPC raises lower intervals to this
 _GRPC_PING_MIN_SECONDS = 300.0  # gRPC's default
-#: What etcd allows a gRPC message beyond --max-request-bytes.
+#: etcd's allowance for a gRPC message on top of --max-request-bytes.
 _GRPC_OVERHEAD_BYTES = 512 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerLimits:
-    """What clients may cost the server. Bytes and seconds."""
+    """Resource limits for client connections, in bytes and seconds."""
 
     http2: Http2Limits = field(default_factory=Http2Limits)
-    first_bytes_seconds: float = 30.0  # a connection that says nothing for so long is closed
-    stream_queue_bytes: int = 256 * 1024  # a stream's sender waits above this
-    pause_bytes: int = 1024 * 1024  # a connection's reader pauses while so much is unwritten
-    max_backlog_bytes: int = 512 * 1024 * 1024  # a connection with more unwritten is cut
-    stall_seconds: float = 60.0  # ... and one whose backlog does not move for so long
-    linger_seconds: float = 1.0  # for the last bytes of a connection that we end
-    keepalive_seconds: float = 7200.0  # silence after which a client is asked for a sign of life
-    keepalive_timeout: float = 20.0  # ... and how long it may take; 0 or less: never asked
+    first_bytes_seconds: float = 30.0  # close a connection that sends nothing for this long
+    stream_queue_bytes: int = 256 * 1024  # a stream's sender blocks above this
+    pause_bytes: int = 1024 * 1024  # stop reading while this much output is buffered
+    max_backlog_bytes: int = 512 * 1024 * 1024  # close a connection that buffers more output
+    stall_seconds: float = 60.0  # close a connection whose output makes no progress for this long
+    linger_seconds: float = 1.0  # time to flush output before closing
+    keepalive_seconds: float = 7200.0  # idle time before a keepalive ping
+    keepalive_timeout: float = 20.0  # time to acknowledge it; 0 or less disables pings
 
 
 def front_limits(config: MemberConfig) -> ServerLimits:
-    """The limits that a member's flags ask for; what gRPC replaces by its own defaults is replaced here, too.
+    """Return the limits for a member's flags, substituting defaults where gRPC does.
 
-    ``--max-concurrent-streams`` at its default (or 0) means "no bound" to etcd; here it means the default of
-    ``Http2Limits``, since what one client may cost is always bounded.
+    etcd treats the default or 0 for ``--max-concurrent-streams`` as unlimited. Tercet uses the default of
+    ``Http2Limits`` instead, because it always bounds the resources of one client.
     """
     usual = ServerLimits()
     streams = config.max_concurrent_streams

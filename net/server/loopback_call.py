@@ -1,4 +1,4 @@
-"""A call whose answer the member itself waits for: made by a service of another, or by the gateway."""
+"""In-process unary calls, made by the gateway or by one service to another."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["CallbackCall", "InnerCall", "metadata_of"]
 
 
 def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
-    """gRPC metadata of a call that came by HTTP: the token, and headers that ask to be passed on."""
+    """Return the gRPC metadata for an HTTP request: the token and the ``Grpc-Metadata-`` headers."""
     metadata = {
         name.removeprefix("grpc-metadata-"): value
         for name, value in headers.items()
@@ -25,7 +25,7 @@ def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 class _Call:
-    """A ``UnaryCall`` that keeps its answer: ``parts`` of the response, or ``error``."""
+    """A ``UnaryCall`` that stores its result in ``parts`` or ``error``."""
 
     __slots__ = ("answered", "client_common_name", "deadline", "error", "message", "metadata", "parts")
 
@@ -39,23 +39,23 @@ class _Call:
         self.answered = False
 
     def reply(self, message: bytes) -> None:
-        """Answer with a serialised response."""
+        """Complete the call with a serialized response."""
         self.parts = (message,)
         self._finish()
 
     def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        """Answer with the pieces of a long response."""
+        """Complete the call with the parts of a large response."""
         self.parts = parts
         self._finish()
 
     @property
     def client(self) -> _Call:
-        """Who asks: nobody who has asked before."""
+        """The call itself: each in-process call counts as a separate client."""
         return self
 
     @property
     def is_behind(self) -> bool:
-        """Who waits for its answer reads it."""
+        """Always False: an in-process caller has no backlog."""
         return False
 
     def when_read(self, callback: Callable[[], None]) -> None:
@@ -64,11 +64,11 @@ class _Call:
 
     @property
     def response(self) -> bytes:
-        """The response in one piece."""
+        """The complete serialized response."""
         return self.parts[0] if len(self.parts) == 1 else b"".join(self.parts)
 
     def fail(self, code: int, message: str) -> None:
-        """Answer with an error."""
+        """Complete the call with an error."""
         self.error = RpcError(Status(code), message)
         self._finish()
 
@@ -77,7 +77,7 @@ class _Call:
 
 
 class InnerCall(_Call):
-    """A call to wait for: ``finished`` is set when it is answered."""
+    """An awaitable call: ``finished`` is set on completion."""
 
     __slots__ = ("finished",)
 
@@ -91,7 +91,7 @@ class InnerCall(_Call):
 
 
 class CallbackCall(_Call):
-    """A call that tells ``heard`` of its answer, at once."""
+    """A call that invokes ``heard`` synchronously on completion."""
 
     __slots__ = ("_heard",)
 

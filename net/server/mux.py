@@ -1,11 +1,11 @@
-"""The front door: one client port for gRPC over HTTP/2 and for HTTP/1.1, told apart by the first bytes.
+"""The client listener: serves gRPC (HTTP/2) and HTTP/1.1 on one port, selected by the first bytes.
 
-A ``ClientServer`` owns what the connections of a server share: the routes, the flusher, the sweep for
-deadlines, the limits. The parts have one idea each: ``grpc_connection`` runs a connection, ``grpc_flush``
-writes once per turn, ``core.wire.http2.connection`` is the protocol.
+``ClientServer`` owns the state that connections share: routes, flusher, deadline sweep and limits.
+``grpc.connection`` runs a connection, ``grpc.flush`` batches writes, and ``core.wire.http2.connection``
+implements the protocol.
 
-A request costs no task: the reader of its connection calls the handler; ``reply`` only appends bytes;
-``flusher.flush()`` writes them. The node's loop calls ``front.flusher.flush()`` after each batch it applied.
+A unary request needs no task: the connection's reader calls the handler, ``reply`` appends bytes, and
+``flusher.flush()`` writes them. The node's loop flushes after each applied batch.
 """
 
 from __future__ import annotations
@@ -28,23 +28,22 @@ from .state import ServerState
 
 __all__ = ["ClientServer", "serve_client_connection"]
 
-_MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0": no HTTP/1.1 request begins so
+_MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0", never the start of an HTTP/1.1 request
 _FIRST_BYTES = 64 * 1024
 _SWEEP_SECONDS = 0.1
 _KEEPALIVE_CHECK_SECONDS = 10.0
 
 
 class ClientServer(ServerState):
-    """The client side of one member.
+    """Serves the client connections of one member.
 
     Args:
-        world: the member's ports.
-        methods: the services.
-        http1_handler: serves a connection that does not speak HTTP/2; gets the bytes read so far. None:
-            such connections are closed.
-        limits: see ``ServerLimits``.
-        gate: while it is closed, an HTTP/2 connection gets no server preface, so that gRPC clients prefer
-            other members; the connection is closed if the gate does not open in time. None: no waiting.
+        world: The member's I/O interfaces.
+        methods: The RPC handlers.
+        http1_handler: Serves connections that are not HTTP/2. If None, they are closed.
+        limits: See ``ServerLimits``.
+        gate: While it is closed, an HTTP/2 connection gets no server preface, so that gRPC clients prefer
+            other members. The connection is closed if the gate does not open in time. None disables waiting.
     """
 
     def __init__(
@@ -58,22 +57,22 @@ class ClientServer(ServerState):
     ) -> None:
         super().__init__(world, methods, limits or ServerLimits())
         metrics = getattr(world.probe, "metrics", None)
-        if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
+        if isinstance(metrics, Metrics):  # a simulated member has no metrics registry
             metrics.add_source(lambda: front_samples(self, self.calls_under_way()))
         self._http1 = http1_handler
         self._gate = gate
         self._connections: dict[GrpcConnection, None] = {}
         self._draining = False
-        self._silent: dict[Connection, float] = {}  # until when they may be, the oldest first
+        self._silent: dict[Connection, float] = {}  # first-bytes deadlines, oldest first
         self._somebody_silent = trio.lowlevel.ParkingLot()
 
     @property
     def open_connections(self) -> int:
-        """Those that speak HTTP/2."""
+        """The number of open HTTP/2 connections."""
         return len(self._connections)
 
     def calls_under_way(self) -> dict[Route, int]:
-        """By route, the gRPC calls that a handler has and that have no status yet."""
+        """Return the number of in-flight gRPC calls per route."""
         found: dict[Route, int] = {}
         for connection in self._connections:
             for stream in connection.protocol.streams.values():
@@ -85,7 +84,7 @@ class ClientServer(ServerState):
         return found
 
     async def run(self) -> None:
-        """Flushes on request, deadlines, keep-alive: until cancelled. Must run while connections do."""
+        """Run flushes, deadlines and keepalive until cancelled. Must run while connections are open."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.flusher.run)
             nursery.start_soon(self._sweep)
@@ -94,7 +93,7 @@ class ClientServer(ServerState):
                 nursery.start_soon(self._keep_alive)
 
     async def serve(self, transport: Connection) -> None:
-        """Serve one connection until it ends; always closes it."""
+        """Serve one connection until it ends, then close it."""
         try:
             first = await self._first_bytes(transport)
             if first.startswith(_MAGIC):
@@ -106,9 +105,9 @@ class ClientServer(ServerState):
             transport.close()
 
     async def drain(self, seconds: float) -> None:
-        """End gracefully: no new streams, those under way may finish within ``seconds``; then all are cut.
+        """Shut down gracefully: reject new streams, wait up to ``seconds``, then close all connections.
 
-        Call it when the listeners are closed. Streaming calls should be finished by their services.
+        Close the listeners first. Services should finish their own streaming calls.
         """
         self._draining = True
         for connection in list(self._connections):
@@ -121,7 +120,7 @@ class ClientServer(ServerState):
             while self._connections:
                 self._finish_drain()
                 await clock.sleep(0.02)
-        self._finish_drain()  # late or not: who is cut off is told which of its calls were taken
+        self._finish_drain()  # even after a timeout, tell clients which calls were accepted
         for connection in list(self._connections):
             connection.break_off()
 
@@ -135,7 +134,7 @@ class ClientServer(ServerState):
     # ------------------------------------------------------------------------------------------------
 
     async def _first_bytes(self, transport: Connection) -> bytes:
-        """Enough bytes to know the protocol; b"" when the client left or took too long."""
+        """Read enough bytes to detect the protocol. Return b"" on disconnect or timeout."""
         data = b""
         self._silent[transport] = self.world.clock.monotonic() + self.limits.first_bytes_seconds
         self._somebody_silent.unpark()
@@ -152,7 +151,7 @@ class ClientServer(ServerState):
         return data
 
     async def _turn_away_the_silent(self) -> None:
-        """One clock for all whose first bytes are awaited: a time-out each costs as much as a request."""
+        """Enforce all first-bytes deadlines in one task; a cancel scope each costs as much as a request."""
         clock = self.world.clock
         while True:
             while not self._silent:
@@ -176,7 +175,7 @@ class ClientServer(ServerState):
             if connection.protocol.reason:
                 self.world.probe.log(
                     "debug",
-                    "ended a client connection",
+                    "closed a client connection",
                     remote=connection.remote,
                     reason=connection.protocol.reason,
                 )
@@ -211,7 +210,9 @@ class ClientServer(ServerState):
                     connection.break_off()
                 elif connection.stands_still(now):
                     remote = connection.remote
-                    self.world.probe.log("warn", "closing a client that does not read", remote=remote)
+                    self.world.probe.log(
+                        "warn", "closing a client connection that is not reading", remote=remote
+                    )
                     connection.break_off()
                 elif silent > silence:
                     connection.protocol.ping()
@@ -226,7 +227,7 @@ async def serve_client_connection(
     *,
     limits: ServerLimits | None = None,
 ) -> None:
-    """Serve a single connection with a ``ClientServer`` of its own, until it ends."""
+    """Serve a single connection with a dedicated ``ClientServer`` until it ends."""
     front = ClientServer(world, methods, http1_handler, limits=limits)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(front.run)

@@ -1,4 +1,4 @@
-"""What a member already counts for itself, as samples under etcd's names: read only when somebody scrapes."""
+"""The node's counters as metrics under etcd's names, collected at scrape time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["node_samples"]
 
 
 def node_samples(node: Any, config: MemberConfig) -> Iterator[Sample | HistogramSample]:
-    """The present values of a node (``net.node.node.Node``)."""
+    """Yield the current metrics of a ``net.node.node.Node``."""
     machine = node.machine
     yield Sample("etcd_server_has_leader", float(bool(node.leader_id)))
     yield Sample("etcd_server_is_leader", float(node.is_leader))

@@ -1,9 +1,8 @@
-"""Answers that take long: all of them together do one step a turn of the scheduler
-(``net.node.cooperative``).
+"""Round-robin scheduling of expensive reads, one step per scheduler iteration (``net.node.cooperative``).
 
-What is long in keys is so in bytes, too, and answers must be held until they are read. So the long answers of
-one client are made one after the other, none while it has not read the last; and how much may be answered
-without waiting for a turn is bounded (``is_full``), however many reads reach their read point together.
+Large responses stay in memory until the client reads them, so each client's reads run sequentially and pause
+while it has a backlog. The bytes sent inline per iteration are also bounded (``is_full``), however many reads
+ReadIndex releases together.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ T = TypeVar("T")
 
 _Job: TypeAlias = tuple[UnaryCall, Steps[Any], Callable[[Any], None]]
 
-#: Bytes answered at once in one turn, about; what comes then waits for the next.
+#: Approximate limit on response bytes per iteration; further reads wait for the next one.
 TURN_BYTES: Final = 4 << 20
-#: Long answers of one client that are begun at once, to see whether they are long; more wait for these.
+#: Queued reads per client up to which a new read runs its first step inline, in case it is short.
 BEGUN_MAX: Final = 64
 
 
@@ -38,33 +37,33 @@ def _nothing() -> None:
 
 
 class ReadScheduler:
-    """The calculations that clients of one member wait for."""
+    """Runs the incremental reads of one member's clients."""
 
     def __init__(self) -> None:
-        #: Writes the dirty client connections; set once the front door is there.
+        #: Flushes the dirty client connections; set once the client server exists.
         self.flush: Callable[[], None] = _nothing
-        self._lines: dict[Client, deque[_Job]] = {}  # what each client waits for
-        self._order: deque[Client] = deque()  # whose turn it is
-        self._answered_bytes = 0  # in this turn
+        self._lines: dict[Client, deque[_Job]] = {}  # pending jobs per client
+        self._order: deque[Client] = deque()  # round-robin order
+        self._answered_bytes = 0  # in this iteration
         self._wake = trio.lowlevel.ParkingLot()
 
     def is_full(self, call: UnaryCall) -> bool:
-        """Whether this call should not be answered at once, however short its answer may be."""
+        """Return whether this call must be queued even if its response is small."""
         return self._answered_bytes > TURN_BYTES or call.client.is_behind
 
     def count(self, answered_bytes: int) -> None:
-        """So much was answered in this turn; to be told of what was not negligible."""
+        """Charge response bytes to this iteration. Negligible responses need not be reported."""
         self._answered_bytes += answered_bytes
-        if self._answered_bytes > TURN_BYTES // 4:  # the next turn begins at nothing
+        if self._answered_bytes > TURN_BYTES // 4:  # reset the budget for the next iteration
             self._wake.unpark()
 
     def start(
         self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None], *, at_once: bool = False
     ) -> None:
-        """Do the steps, in ``run``; then ``done`` answers the call. An ``RpcError`` of theirs fails it.
+        """Schedule ``steps`` and pass the result to ``done``. An ``RpcError`` fails the call.
 
-        The first step is done at once, all of them if ``at_once``: what it refuses is refused now. Not so for
-        a client that is behind, or has very much under way. When the client goes, the rest is left.
+        The first step runs inline, so that errors are immediate, unless the client has a backlog or many
+        queued reads. With ``at_once``, all steps run inline. The job is abandoned if the client disconnects.
         """
         job = (call, steps, done)
         line = self._lines.get(call.client)
@@ -82,7 +81,7 @@ class ReadScheduler:
             self._go_on(call.client)
 
     async def run(self) -> None:
-        """Do what was started, until cancelled."""
+        """Run the queued jobs until cancelled."""
         try:
             while True:
                 self._answered_bytes = 0
@@ -100,7 +99,7 @@ class ReadScheduler:
         self._wake.unpark()
 
     def _serve(self, client: Client) -> None:
-        """Do one step of what a client waits for, unless it has to read first."""
+        """Run one step for a client, or park it until its backlog drains."""
         if client.is_behind:
             client.when_read(partial(self._go_on, client))
             return
@@ -114,7 +113,7 @@ class ReadScheduler:
             del self._lines[client]
 
     def _advance(self, job: _Job) -> bool:
-        """Do one step; True when there are more."""
+        """Run one step and return whether more remain."""
         call, steps, done = job
         if call.answered:
             steps.close()

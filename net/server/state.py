@@ -1,4 +1,4 @@
-"""What the connections of a server share, and what they count."""
+"""State and counters shared by the connections of a server."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ __all__ = ["ServerState"]
 
 
 class ServerState:
-    """The part of ``ClientServer`` that its connections know.
+    """The part of ``ClientServer`` that its connections use.
 
     Args:
-        world: the member's ports.
-        methods: the services.
-        limits: see ``ServerLimits``.
+        world: The member's I/O interfaces.
+        methods: The RPC handlers.
+        limits: See ``ServerLimits``.
     """
 
     def __init__(self, world: World, methods: Methods, limits: ServerLimits) -> None:
@@ -32,11 +32,11 @@ class ServerState:
             self.routes[path] = Route(streaming=False, handler=unary)
         for path, stream in methods.stream.items():
             self.routes[path] = Route(streaming=True, handler=stream)
-        #: Bytes of all HTTP/2 connections so far.
+        #: Totals over all HTTP/2 connections.
         self.received_bytes = 0
         self.sent_bytes = 0
         self._sweep_wanted = trio.lowlevel.ParkingLot()
 
     def want_sweep(self) -> None:
-        """Some request has a deadline: the sweep must be awake."""
+        """Wake the deadline sweep because a request has a deadline."""
         self._sweep_wanted.unpark_all()

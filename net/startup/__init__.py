@@ -1,1 +1,1 @@
-"""How a member comes to life, from nothing, its own disk, a snapshot or an etcd, and says who it is."""
+"""Member startup: bootstrap, discovery, recovery, snapshot restore and migration from etcd."""

@@ -1,19 +1,18 @@
-"""How a member begins: with its own log, as one of the first members, or as one more of a cluster that runs.
+"""Decide how a member starts: from its WAL, by bootstrapping a new cluster, or by joining one.
 
-With a log on disk the log alone says who we are, and the flags about the cluster's beginning are not looked
-at, as in etcd, but for one: to begin a *new* cluster of another token with this data is surely a mistake, and
-is refused. Without a log, ``--initial-cluster-state`` decides.
+If a WAL exists, it determines the member's identity and, as in etcd, the bootstrap flags are ignored. The one
+exception is a request for a *new* cluster with a different token, which is rejected as a mistake. Without a
+WAL, ``--initial-cluster-state`` decides.
 
-*new*: our id and the cluster's follow from ``--initial-cluster``, and our log begins with one committed entry
-for each of the first members, the same on all of them. A member that lost its data directory must not start
-so: it has forgotten its votes and the entries it acknowledged, and under its old id it would be counted
-again. So before anything is bound or written it asks the others' peer URLs for ``/members``: whoever is
-listed with client URLs has published them, so it had started. Others that cannot be reached, or do not
-answer in time, are ignored, or no cluster could start at all; one that has itself just restarted may not
-have replayed our entry yet.
+*new*: The member and cluster IDs are derived from ``--initial-cluster``. The log starts with one committed
+entry per initial member, identical on all members. A member that lost its data directory must not start this
+way: it has forgotten its votes and acknowledged entries but would count toward quorums under its old ID.
+Before binding or writing anything, it therefore fetches ``/members`` from its peers; a member listed with
+client URLs has started before. The check is best effort: unreachable or slow peers are ignored (otherwise no
+cluster could bootstrap), and a peer that just restarted may not have replayed the entry yet.
 
-*existing*: somebody has added us, and drawn our id. The others are asked for ``/members``, and the flags must
-list the same peer URLs as they do; ours among them tell our id. We start with nothing and wait for the
+*existing*: The member was added with a random ID. It fetches ``/members`` from its peers, verifies that the
+flags list the same peer URLs, and finds its ID by its own URLs. It starts with an empty log and waits for the
 leader.
 """
 
@@ -48,11 +47,11 @@ _NOBODY_ANSWERED: Final = (
 
 
 class BootstrapError(Rejected):
-    """A member without data must not start; nothing was bound or written."""
+    """The member must not bootstrap. Nothing was bound or written."""
 
 
 class AlreadyStarted(BootstrapError):
-    """It had started before, so its data is lost or elsewhere; ``members`` are those that the others know."""
+    """The member has started before, so its data is lost or elsewhere. ``members`` is the peers' view."""
 
     def __init__(self, own_id: int, rows: Iterable[MemberRow]) -> None:
         super().__init__(f"member {own_id:x} has already been bootstrapped")
@@ -62,32 +61,32 @@ class AlreadyStarted(BootstrapError):
 
 @dataclass(frozen=True, slots=True)
 class BootstrapResult:
-    """Who a member is and what it begins with."""
+    """A member's identity and initial state."""
 
     identity: Identity
-    #: What the log of a first member begins with; it is written when the log is empty.
+    #: The bootstrap entries of an initial member, written if the log is empty.
     entries: tuple[Entry, ...] = ()
-    #: Whom to dial before the log tells: peer URLs by id, perhaps ourselves among them.
+    #: Peer URLs by ID, dialed until the log provides the membership. May include this member.
     peer_urls: dict[int, tuple[str, ...]] = field(default_factory=dict)
-    #: Names by id, for traces.
+    #: Member names by ID, for traces.
     names: tuple[tuple[int, str], ...] = ()
 
 
 async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
-    """Find out who we are and how to begin; nothing is bound or written.
+    """Determine the member's identity and initial state without binding or writing anything.
 
     Raises:
-        BootstrapRefused: another member knows that we had started, or the running cluster does not know us,
-            or the data is another cluster's.
-        Corruption: the log on disk cannot be read.
-        ValueError: the flags contradict themselves.
+        BootstrapError: A peer reports that this member has started before, the running cluster does not know
+            this member, or the data belongs to another cluster.
+        Corruption: The WAL cannot be read.
+        ValueError: The flags are inconsistent.
     """
     identity = _identity_on_disk(world, config.log_folder)
     first = _first_members(config)
     if identity is not None:
         _refuse_other_token(world, config)
         if first is not None and first.identity == identity:
-            return first  # perhaps it stopped before its first entries were written
+            return first  # it may have crashed before writing the bootstrap entries
         return BootstrapResult(identity)
     if config.initial_cluster_problem:
         raise ValueError(config.initial_cluster_problem)
@@ -101,7 +100,7 @@ async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
 
 
 def _first_members(config: MemberConfig) -> BootstrapResult | None:
-    """The beginning of a new cluster by the flags; None when they do not name us, or join a running one."""
+    """Return the new cluster's initial state, or None if the flags omit this member or say "existing"."""
     rows = config.members()
     own_id = member_id(config.own_peer_urls, config.initial_cluster_token)
     ids = tuple(row[0] for row in rows)
@@ -116,7 +115,10 @@ def _first_members(config: MemberConfig) -> BootstrapResult | None:
 
 
 async def _check_own_urls(world: World, config: MemberConfig) -> None:
-    """What we advertise must be what the first members know of us. Raises ``ValueError``, ``UnknownHost``."""
+    """Check the advertised peer URLs against ``--initial-cluster``.
+
+    Raises ``ValueError`` or ``UnknownHost``.
+    """
     advertised, listed = config.initial_advertise_peer_urls, config.own_peer_urls
     if not await same_urls(world, advertised, listed):
         raise ValueError(
@@ -126,7 +128,7 @@ async def _check_own_urls(world: World, config: MemberConfig) -> None:
 
 
 def _identity_on_disk(world: World, folder: str) -> Identity | None:
-    """Whose log the folder holds; None when it holds none."""
+    """Return the identity in the WAL header, or None if there is no WAL."""
     disk = world.disk
     names = [name for name in disk.list(folder) if name.endswith(".wal")] if disk.exists(folder) else []
     if not names:
@@ -139,7 +141,7 @@ def _identity_on_disk(world: World, folder: str) -> Identity | None:
 
 
 def keep_token(world: World, config: MemberConfig) -> None:
-    """Note at the first start which token this data belongs to."""
+    """Persist the cluster token on the first start."""
     path = _token_path(config)
     if not world.disk.exists(path):
         world.disk.write_atomic(path, config.initial_cluster_token.encode())
@@ -150,7 +152,7 @@ def _token_path(config: MemberConfig) -> str:
 
 
 def _refuse_other_token(world: World, config: MemberConfig) -> None:
-    """Who names a token means its cluster; who names none may have left out what only a first start needs."""
+    """Reject an explicit token that differs from the stored one. The default token is not checked."""
     path, token = _token_path(config), config.initial_cluster_token
     if config.initial_cluster_state != "new" or token == CLUSTER_TOKEN or not world.disk.exists(path):
         return
@@ -158,7 +160,8 @@ def _refuse_other_token(world: World, config: MemberConfig) -> None:
     if kept != token:
         raise BootstrapError(
             f'{config.data_dir} holds a member of another cluster: its token is "{kept}", not "{token}". '
-            f"Give another --data-dir, or --initial-cluster-token={kept}, or --initial-cluster-state=existing"
+            f"Use a different --data-dir, --initial-cluster-token={kept}, or "
+            "--initial-cluster-state=existing"
         )
 
 
@@ -180,7 +183,7 @@ async def _refuse_second_life(world: World, config: MemberConfig, own_id: int) -
 
 
 async def _join(world: World, config: MemberConfig) -> BootstrapResult:
-    """Ask the running cluster who we are."""
+    """Fetch this member's identity from the running cluster."""
     others = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
     peers = sorted(url for urls in others.values() for url in urls)
@@ -209,7 +212,7 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
 async def _spelled_alike(
     world: World, rows: list[MemberRow], config: MemberConfig
 ) -> tuple[list[MemberRow], dict[str, tuple[str, ...]]]:
-    """The cluster's rows and the members of the flags, by addresses where the texts alone do not agree."""
+    """Return the remote and the local members, with host names resolved if their URLs differ as text."""
     local = {name: tuple(sorted(urls)) for name, urls in config.initial_cluster.items()}
     known = [tuple(sorted(row.peerURLs)) for row in rows]
     if len(known) == len(local) and sorted(known) != sorted(local.values()):
@@ -221,7 +224,7 @@ async def _spelled_alike(
 
 
 def _difference(rows: list[MemberRow], local: list[tuple[str, ...]]) -> str:
-    """Why the flags do not describe the running cluster, in etcd's words; "" when they do."""
+    """Return etcd's error for a mismatch between the flags and the running cluster, or ""."""
     if len(rows) != len(local):
         return "member count is unequal"
     for row in rows:

@@ -1,8 +1,8 @@
-"""Find the first members of a cluster at a meeting place, on members of another cluster.
+"""Bootstrap a cluster through a discovery service hosted by another cluster.
 
-Somebody has put the cluster's size there. Each member puts its name and peer URLs there, under its id, and
-waits until there are as many as that: those are the first members. The place is the cluster's token, as in
-etcd.
+An operator stores the cluster size in the service. Each member registers its name and peer URLs under its ID
+and waits until that many members have registered; they form the initial cluster. As in etcd, the discovery
+URL or token is also the cluster token.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ __all__ = ["ClusterFull", "meet", "members_at_discovery"]
 
 
 class ClusterFull(DiscoveryFailed):
-    """As many members as there should be have come already."""
+    """The expected number of members has already registered."""
 
     def __init__(self) -> None:
         super().__init__("discovery: cluster is full")
 
 
 async def meet(world: World, config: MemberConfig) -> MemberConfig:
-    """The configuration with the members that came to the same place; unchanged without one.
+    """Return the configuration with the discovered initial cluster, waiting indefinitely for it.
 
-    Waits for the others however long. A member that has a log knows its cluster, and asks nobody.
+    The configuration is returned unchanged if discovery is not configured or the member has a WAL.
 
     Raises:
-        ClusterFull: all members have come already.
-        DiscoveryFailed: there is no such token, or its size is no number.
+        ClusterFull: All members have already registered.
+        DiscoveryFailed: The token does not exist or its size is not a number.
     """
     if not (config.discovery or config.discovery_endpoints) or has_log(world, config.log_folder):
         return config
@@ -47,7 +47,7 @@ async def meet(world: World, config: MemberConfig) -> MemberConfig:
 
 
 async def members_at_discovery(world: World, config: MemberConfig) -> dict[str, tuple[str, ...]]:
-    """The members that meet at ``discovery``, for one who is none; waits until they are complete."""
+    """Wait until all members have registered at ``discovery`` and return them, without registering."""
     service = V2Discovery(world, config.discovery, config.discovery_proxy)
     return _peer_urls(await _complete(world, service, await service.look()))
 
@@ -69,7 +69,7 @@ async def _meet(world: World, config: MemberConfig, service: DiscoveryBackend) -
 
 
 async def _complete(world: World, service: DiscoveryBackend, place: DiscoveryState) -> DiscoveryState:
-    """The place when as many have come as there should be."""
+    """Wait until the expected number of members has registered."""
     while len(place.members) < place.size:
         missing = place.size - len(place.members)
         world.probe.log("info", "waiting for other members at the discovery service", missing=missing)

@@ -1,4 +1,4 @@
-"""What a meeting place of future members is, whichever of etcd's APIs it is reached by."""
+"""The interface and retry logic shared by v2 and v3 discovery."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ __all__ = ["DiscoveryBackend", "DiscoveryState", "patiently", "size_of"]
 
 Answer = TypeVar("Answer")
 
-#: Seconds for an answer that needs no waiting.
+#: Timeout of a request other than a watch, in seconds.
 ASK_SECONDS: Final = 5.0
-#: Seconds between two tries while the service cannot be reached; twice as long each time, up to the second.
+#: Initial and maximum delay of the exponential retry backoff, in seconds.
 PAUSE_SECONDS: Final = (1.0, 60.0)
 
 
 class DiscoveryState(NamedTuple):
-    """How many members there will be, and the first that have come, at an index or revision."""
+    """The expected cluster size and the first registered members, as of an index or revision."""
 
     size: int
     members: dict[str, str]  # id -> name=url,name=url
@@ -32,30 +32,30 @@ class DiscoveryState(NamedTuple):
 
 
 class DiscoveryBackend(Protocol):
-    """Where members meet."""
+    """A client of a discovery service."""
 
     async def look(self) -> DiscoveryState:
-        """Who has come. Raises ``DiscoveryFailed`` when there is no such place."""
+        """Fetch the current state. Raises ``DiscoveryFailed`` if the token does not exist."""
 
     async def enter(self, own_id: str, pairs: str) -> None:
-        """Come, with ``name=url,name=url``."""
+        """Register this member with ``name=url,name=url``."""
 
     async def wait(self, place: DiscoveryState) -> None:
-        """Until something has changed since ``place``, or may have."""
+        """Wait for a change after ``place``. May return spuriously."""
 
 
 def size_of(text: str) -> int:
-    """The size that somebody has set. Raises ``DiscoveryFailed`` when it is no number above 0."""
+    """Parse the cluster size. Raises ``DiscoveryFailed`` unless it is a positive integer."""
     if not text.isdecimal() or not int(text):
         raise DiscoveryFailed("discovery: size key is bad")
     return int(text)
 
 
 async def patiently(world: World, ask: Callable[[], Awaitable[Answer]], waits: bool = False) -> Answer:
-    """Ask until there is an answer. ``waits``: it comes when something happens, however late."""
+    """Retry ``ask`` with backoff until it succeeds. ``waits`` disables the timeout, for watches."""
     pause, longest = PAUSE_SECONDS
     while True:
-        problem = "no answer in time"
+        problem = "request timed out"
         with world.clock.timeout(float("inf") if waits else ASK_SECONDS):
             try:
                 return await ask()
@@ -63,6 +63,6 @@ async def patiently(world: World, ask: Callable[[], Awaitable[Answer]], waits: b
                 raise
             except (OSError, ValueError, TercetError, trio.ClosedResourceError, h11.ProtocolError) as error:
                 problem = str(error)
-        world.probe.log("warn", "no answer of the discovery service yet", error=problem)
+        world.probe.log("warn", "discovery request failed; retrying", error=problem)
         await world.clock.sleep(pause)
         pause = min(2 * pause, longest)

@@ -1,8 +1,8 @@
-"""Find the first members of a cluster by DNS: ``--discovery-srv`` names a domain with SRV records.
+"""Discover the initial members from the DNS SRV records of the ``--discovery-srv`` domain.
 
-``_etcd-server-ssl._tcp.DOMAIN`` lists members that speak TLS, ``_etcd-server._tcp.DOMAIN`` those that do not;
-``--discovery-srv-name`` adds a suffix to the service. The record that resolves to one of our own peer URLs is
-ours and gets our name, the others are numbered, as in etcd.
+``_etcd-server-ssl._tcp.DOMAIN`` lists TLS members and ``_etcd-server._tcp.DOMAIN`` plaintext members;
+``--discovery-srv-name`` adds a suffix to the service name. As in etcd, the record that resolves to one of
+this member's peer URLs gets its name, and the others are numbered.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ _SERVICES: Final = (("https", "etcd-server-ssl"), ("http", "etcd-server"))
 
 
 class DiscoveryFailed(Rejected):
-    """The records do not say who the members are; nothing was bound or written."""
+    """Discovery could not determine the members. Nothing was bound or written."""
 
 
 async def discover(world: World, config: MemberConfig) -> MemberConfig:
-    """The configuration with the members that DNS names; unchanged without ``discovery_srv``.
+    """Return the configuration with the initial cluster from DNS.
 
-    A member that has a log knows its cluster, and asks nobody.
+    The configuration is returned unchanged if ``discovery_srv`` is unset or the member has a WAL.
 
     Raises:
-        DiscoveryFailed: there are no such records, or none of them is ours.
+        DiscoveryFailed: There are no SRV records, or none matches this member.
     """
     if not config.discovery_srv or has_log(world, config.log_folder):
         return config
@@ -42,7 +42,7 @@ async def discover(world: World, config: MemberConfig) -> MemberConfig:
 
 
 async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[str, ...]]:
-    """Peer URLs of the members that DNS names; only we have our name. Raises ``DiscoveryFailed``."""
+    """Return the peer URLs from DNS, keyed by our name or a number. Raises ``DiscoveryFailed``."""
     ours = await _own_places(world, config)
     suffix = f"-{config.discovery_srv_name}" if config.discovery_srv_name else ""
     found: dict[str, list[str]] = {}
@@ -68,12 +68,12 @@ async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[
 
 
 def has_log(world: World, folder: str) -> bool:
-    """Whether a member has begun before."""
+    """Return whether the directory contains a WAL segment."""
     return world.disk.exists(folder) and any(name.endswith(".wal") for name in world.disk.list(folder))
 
 
 async def _own_places(world: World, config: MemberConfig) -> frozenset[tuple[str, str, int]]:
-    """Scheme, address and port of each of our own peer URLs."""
+    """Return the (scheme, IP address, port) of each advertised peer URL."""
     places: list[tuple[str, str, int]] = []
     for url in config.initial_advertise_peer_urls:
         address = read_url(url)
@@ -88,7 +88,7 @@ async def _own_places(world: World, config: MemberConfig) -> frozenset[tuple[str
 async def _member(
     world: World, scheme: str, host: str, port: int, ours: frozenset[tuple[str, str, int]]
 ) -> bool | None:
-    """Whether a record is ours; None when its host cannot be resolved, which etcd skips, too."""
+    """Return whether a record is this member's, or None if it does not resolve (etcd skips those too)."""
     try:
         places = await world.net.lookup_host(host)
     except OSError as problem:

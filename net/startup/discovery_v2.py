@@ -1,4 +1,4 @@
-"""A directory of API 2 as a meeting place: ``--discovery http://HOST/v2/keys/discovery/TOKEN``."""
+"""Discovery through a v2 API directory: ``--discovery http://HOST/v2/keys/discovery/TOKEN``."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from .http_client import Response, ask
 __all__ = ["V2Discovery"]
 
 _PORTS: Final = {"http": 80, "https": 443}
-_ENTERED: Final = (200, 201, 412)  # the last: an answer was lost, and this is the second try
+_ENTERED: Final = (200, 201, 412)  # 412: a retry after a lost response
 
 
 class V2Discovery:
-    """The size is at ``_config/size``, members are beside it under their ids.
+    """v2 discovery. The size is stored at ``_config/size`` and each member under its ID.
 
     Args:
-        url: of the directory.
-        proxy: URL of an HTTP proxy that leads there; "": none is needed.
+        url: URL of the discovery directory.
+        proxy: URL of an HTTP proxy, or "" for none.
     """
 
     def __init__(self, world: World, url: str, proxy: str = "") -> None:
@@ -37,11 +37,11 @@ class V2Discovery:
         self._path = parts.path.rstrip("/")
         if proxy and "://" not in proxy:
             proxy = f"http://{proxy}"
-        self._proxy = proxy if parts.scheme == "http" else ""  # the other kind needs a tunnel
+        self._proxy = proxy if parts.scheme == "http" else ""  # HTTPS uses a CONNECT tunnel instead
         self._dialer = Dialer(world, proxy=proxy)
 
     async def look(self) -> DiscoveryState:
-        """See ``Service``."""
+        """See ``DiscoveryBackend``."""
         size = size_of(_node(await self._ask("/_config/size")).get("value", ""))
         answer = await self._ask("?recursive=false&sorted=true")
         nodes = sorted(_node(answer).get("nodes", ()), key=lambda node: node["createdIndex"])
@@ -49,14 +49,14 @@ class V2Discovery:
         return DiscoveryState(size, members, int(answer.headers.get(b"x-etcd-index", b"0")))
 
     async def enter(self, own_id: str, pairs: str) -> None:
-        """See ``Service``."""
+        """See ``DiscoveryBackend``."""
         form = f"value={quote_plus(pairs)}"
         answer = await self._ask(f"/{own_id}?prevExist=false", method="PUT", form=form)
         if answer.status not in _ENTERED:
             _node(answer)
 
     async def wait(self, place: DiscoveryState) -> None:
-        """See ``Service``."""
+        """See ``DiscoveryBackend``."""
         await self._ask(f"?recursive=true&wait=true&waitIndex={place.at + 1}", waits=True)
 
     async def _ask(
@@ -74,7 +74,7 @@ class V2Discovery:
 
 
 def _node(answer: Response) -> dict[str, Any]:
-    """What was read. Raises ``DiscoveryFailed`` with the server's reason."""
+    """Return the response's node. Raises ``DiscoveryFailed`` with the server's error."""
     try:
         found = msgspec.json.decode(answer.body)
         if answer.status == 200:

@@ -1,4 +1,4 @@
-"""Keys of API 3 as a meeting place: ``--discovery-token TOKEN --discovery-endpoints URL,URL`` of etcd 3.6.
+"""Discovery through v3 keys, as in etcd 3.6: ``--discovery-token TOKEN --discovery-endpoints URL,URL``.
 
 Source: ``server/etcdserver/api/v3discovery`` of etcd.
 """
@@ -16,7 +16,7 @@ __all__ = ["V3Discovery"]
 
 
 class V3Discovery:
-    """Below ``/_etcd/registry/TOKEN``, the size is at ``_config/size``, members are at ``members/ID``."""
+    """v3 discovery. ``/_etcd/registry/TOKEN`` holds ``_config/size`` and ``members/ID``."""
 
     def __init__(self, world: World, client: RpcClient, token: str) -> None:
         self._world = world
@@ -25,7 +25,7 @@ class V3Discovery:
         self._members = self._folder + b"members/"
 
     async def look(self) -> DiscoveryState:
-        """See ``Service``."""
+        """See ``DiscoveryBackend``."""
 
         async def once() -> GetResult:
             return await self._client.get(self._folder, range_end=prefix_end(self._folder))
@@ -42,7 +42,7 @@ class V3Discovery:
         return DiscoveryState(wanted, members, found.header.revision)
 
     async def enter(self, own_id: str, pairs: str) -> None:
-        """See ``Service``."""
+        """See ``DiscoveryBackend``."""
 
         async def once() -> None:
             await self._client.put(self._members + own_id.encode(), pairs.encode())
@@ -50,12 +50,12 @@ class V3Discovery:
         await patiently(self._world, once)
 
     async def wait(self, place: DiscoveryState) -> None:
-        """See ``Service``."""
+        """See ``DiscoveryBackend``."""
 
         async def once() -> None:
             end = prefix_end(self._members)
             members = self._client.watch(self._members, range_end=end, start_revision=place.at + 1)
-            with suppress(Compacted):  # what has happened since then cannot be told any more: look again
+            with suppress(Compacted):  # the events are gone, so let the caller fetch the state again
                 async with members as watch:
                     await watch.receive()
 

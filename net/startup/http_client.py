@@ -1,4 +1,4 @@
-"""One HTTP request to somebody who may know how a member begins."""
+"""A minimal one-shot HTTP client for bootstrap and discovery."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _FORM: Final = ("Content-Type", "application/x-www-form-urlencoded")
 
 
 class Response(NamedTuple):
-    """A whole answer; header names are in small letters."""
+    """A complete HTTP response. Header names are lowercase."""
 
     status: int
     headers: dict[bytes, bytes]
@@ -25,14 +25,14 @@ class Response(NamedTuple):
 async def ask(
     dialer: Dialer, url: str, target: str, *, method: str = "GET", form: str = "", proxy: str = ""
 ) -> Response:
-    """Connect to a URL, ask for a path and hang up. No time limit: that is the caller's.
+    """Send one request on a new connection and return the response. The caller sets the timeout.
 
-    ``proxy``: URL of an HTTP proxy to ask instead; "": none.
+    ``proxy`` is the URL of an HTTP proxy, or "" for none.
 
     Raises:
-        OSError: there was no connection.
-        ValueError: the answer is too long.
-        h11.ProtocolError: it is no HTTP.
+        OSError: The connection failed.
+        ValueError: The response is too large.
+        h11.ProtocolError: The response is not valid HTTP.
     """
     headers = [("Host", read_url(url).authority), ("Connection", "close")]
     if form:
@@ -57,7 +57,7 @@ async def ask(
             elif isinstance(event, h11.Data):
                 data += event.data
                 if len(data) > ANSWER_BYTES_MAX:
-                    raise ValueError("the answer is too long")
+                    raise ValueError("the response is too large")
             elif isinstance(event, (h11.EndOfMessage, h11.ConnectionClosed)):
                 return Response(status, found, bytes(data))
     finally:

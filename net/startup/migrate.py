@@ -1,13 +1,13 @@
-"""A data directory that an etcd has left: the member goes on from it, under its own name and ids.
+"""Migrate an etcd data directory in place, keeping the member's name and IDs.
 
-``member/snap/db`` is etcd's database up to some entry, ``member/wal`` its log. Both are turned into ours: a
-backend with the state of the database, and a log that begins behind it with the entries the database has
-not seen. etcd's own files stay, those of its log in another folder, so the way back is open until the first
-write.
+``member/snap/db`` holds etcd's state up to some index, and ``member/wal`` its log. They are converted into a
+Tercet backend and a WAL with the entries after that index. etcd's files are preserved (its WAL is moved to
+another directory), so a rollback is possible until the first write.
 
-A crash in the middle is harmless, and so is a refusal: etcd's files are only ever moved, and first when all
-is read and a backend is made; then our log is made, and the backend gets its name last. Without a backend the
-next start finds etcd's files, in either folder, and does it all again.
+The migration is crash-safe, and a rejected one changes nothing. etcd's files are only moved, and only after
+they have been read and a temporary backend is written. The new WAL is created next, and the backend is
+renamed into place last. Without a backend, the next start finds etcd's files in either directory and repeats
+the migration.
 """
 
 from __future__ import annotations
@@ -39,21 +39,22 @@ from .restore import write_backend
 __all__ = ["adopt_etcd_directory"]
 
 _HEAD_BYTES: Final = 16
-_LOCK: Final = "lock"  # of our own log
+_LOCK: Final = "lock"  # lock file of the Tercet WAL
 
 
 async def adopt_etcd_directory(world: World, data_dir: str, log_folder: str, *, alone: bool = False) -> None:
-    """Take over what an etcd has left in ``data_dir``; nothing happens when there is no such thing.
+    """Migrate the etcd data in ``data_dir``. Do nothing if there is none.
 
     Args:
-        log_folder: of etcd's log, and of ours later: a part of the data directory, or ``--wal-dir``.
-        alone: this will be a cluster of its own, so that the log may end before the database: ``etcdctl
-            backup --with-v3`` leaves entries out.
+        log_folder: The WAL directory, both etcd's and the new one: inside the data directory, or
+            ``--wal-dir``.
+        alone: The member will force a new cluster, so the log may end before the database (``etcdctl backup
+            --with-v3`` omits entries).
 
     Raises:
-        CannotAdopt: an etcd has it open, or its log ends with what we cannot carry out.
-        Corruption: database or log are damaged.
-        OSError, StorageFailed: the disk failed.
+        MigrationError: etcd is still running, or its log ends with entries that Tercet cannot apply.
+        Corruption: The database or the WAL is corrupt.
+        OSError, StorageFailed: The disk failed.
     """
     member = posixpath.join(data_dir, "member")
     database = posixpath.join(member, "snap", "db")
@@ -66,7 +67,7 @@ async def adopt_etcd_directory(world: World, data_dir: str, log_folder: str, *, 
     try:
         lock = disk.lock(database)
     except BlockingIOError:
-        raise MigrationError(f"an etcd is running on {data_dir}") from None
+        raise MigrationError(f"etcd is still running on {data_dir}") from None
     file = disk.open(database)
     try:
         log = read_log((posixpath.basename(path), disk.read(path)) for path in segments)
@@ -80,12 +81,12 @@ async def adopt_etcd_directory(world: World, data_dir: str, log_folder: str, *, 
 
 
 def _old_folder(log_folder: str) -> str:
-    """Where etcd's log goes."""
+    """Return the directory to which etcd's WAL is moved."""
     return f"{log_folder}.etcd"
 
 
 def _segments(world: World, log_folder: str) -> list[str]:
-    """The files of etcd's log in order, also those that have been moved already."""
+    """Return etcd's WAL segments in order, including those already moved."""
     disk = world.disk
     found: dict[str, str] = {}
     for folder in (log_folder, _old_folder(log_folder)):
@@ -109,7 +110,7 @@ async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog,
     index = state.applied_index
     term = log.term_at(index)
     if term is None:
-        raise MigrationError(f"etcd's log does not know entry {index}, up to which its database goes")
+        raise MigrationError(f"etcd's WAL does not contain entry {index}, the applied index of its database")
     entries = convert(log, index)
     members = members_at(log, index, state.members)
     member = posixpath.join(data_dir, "member")
@@ -119,10 +120,10 @@ async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog,
         if disk.exists(leftover):
             disk.remove(leftover)
     v2 = v2_store_at(log, index, _store_files(world, posixpath.join(member, "snap")))
-    if is_new(log, index):  # etcdctl has restored a snapshot of ours, and left them in the database
+    if is_new(log, index):  # after restoring a Tercet snapshot, the v2 keys are in the database
         v2 = source.v2_store() or v2
     if v2 is None:
-        world.probe.log("warn", "the keys of API 2 are left behind: etcd's log begins after their last file")
+        world.probe.log("warn", "v2 keys were not migrated: etcd's WAL starts after the last v2 snapshot")
     await write_backend(world, f"{backend}.new", RestoreJob(source, members, index, term, v2))
     world.probe.point("adopt.staged")
     _clear_log(world, log_folder)
@@ -141,20 +142,20 @@ async def _take_over(world: World, data_dir: str, log_folder: str, log: EtcdLog,
     disk.rename(f"{backend}.new", backend)
     disk.sync_dir(member)
     world.probe.log(
-        "info", "took over the data directory of an etcd; its log was moved", path=_old_folder(log_folder),
+        "info", "migrated an etcd data directory; its WAL was moved", path=_old_folder(log_folder),
         applied_index=index, entries=len(entries),
     )  # fmt: skip
 
 
 def _store_files(world: World, folder: str) -> Iterator[bytes]:
-    """etcd's files with the whole store of API 2, newest first."""
+    """Yield etcd's v2 store snapshots, newest first."""
     for name in sorted(world.disk.list(folder), reverse=True):
         if name.endswith(".snap"):
             yield world.disk.read(posixpath.join(folder, name))
 
 
 def _clear_log(world: World, log_folder: str) -> None:
-    """Move etcd's files out of the log's folder; what an earlier attempt has made of our own goes."""
+    """Move etcd's files out of the WAL directory and delete segments from an earlier attempt."""
     disk, old = world.disk, _old_folder(log_folder)
     parent = posixpath.dirname(log_folder) or "."
     if not disk.exists(old):
@@ -166,5 +167,5 @@ def _clear_log(world: World, log_folder: str) -> None:
             disk.remove(path)
         elif name != _LOCK:
             disk.rename(path, posixpath.join(old, name))
-    disk.sync_dir(old)  # first: a crash may leave a file in both folders, but never in none
+    disk.sync_dir(old)  # first, so that a crash may duplicate a file but never lose it
     disk.sync_dir(log_folder)

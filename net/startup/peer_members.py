@@ -1,4 +1,4 @@
-"""What a running cluster says of its members at a peer URL: the page ``/members``."""
+"""Fetch a running cluster's membership from ``/members`` on a peer URL."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from .http_client import ask
 
 __all__ = ["PATIENT_SECONDS", "MemberRow", "ask_members"]
 
-#: For one member's answer, connecting included, as etcd's: for who can do without, and for who cannot.
+#: Per-peer timeouts, including the dial, as in etcd: for a best-effort check and for a required result.
 ASK_SECONDS: Final = 1.0
 PATIENT_SECONDS: Final = 10.0
 
 
 class MemberRow(msgspec.Struct):
-    """One member of an answer: those with client URLs have started before."""
+    """One member in a ``/members`` response. A member with client URLs has started before."""
 
     id: int
     name: str = ""
@@ -32,13 +32,13 @@ class MemberRow(msgspec.Struct):
     isLearner: bool = False
 
     def view(self) -> MemberView:
-        """The same as the log tells it."""
+        """Convert the row to a ``MemberView``."""
         return MemberView(
             self.id, self.name, tuple(self.peerURLs), tuple(self.clientURLs), is_learner=self.isLearner
         )
 
     def go_text(self) -> str:
-        """The row as a Go program prints it, which is what etcd's error shows."""
+        """Format the row as Go prints it in etcd's error message."""
         learner = "true" if self.isLearner else "false"
         return (
             f"&{{ID:{self.id:x} RaftAttributes:{{PeerURLs:[{' '.join(self.peerURLs)}] IsLearner:{learner}}}"
@@ -49,10 +49,10 @@ class MemberRow(msgspec.Struct):
 async def ask_members(
     world: World, dialer: Dialer, urls: Iterable[str], seconds: float = ASK_SECONDS
 ) -> tuple[int, list[MemberRow]] | None:
-    """The cluster's id and members, by the first of ``urls`` that answers; None when nobody does.
+    """Return the cluster ID and members from the first of ``urls`` that responds, or None.
 
     Args:
-        seconds: How long to wait for each.
+        seconds: Timeout per URL.
     """
     for url in urls:
         with world.clock.timeout(seconds):
@@ -67,7 +67,7 @@ async def ask_members(
 
 
 async def _fetch(dialer: Dialer, url: str) -> tuple[int, bytes]:
-    """Cluster id and body of ``GET /members``; ``ValueError`` unless the status is 200."""
+    """Return the cluster ID and body of ``GET /members``. Raises ``ValueError`` on a non-200 status."""
     answer = await ask(dialer, url, "/members")
     if answer.status != 200:
         raise ValueError(f"status {answer.status}")

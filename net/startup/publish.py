@@ -1,6 +1,6 @@
-"""What a member says about itself through the log: its name and client URLs, and the cluster's version.
+"""Publish a member's name, client URLs and state machines, and the cluster version, through Raft.
 
-Both are asked for again until they are there: a cluster without a leader takes nothing.
+Every proposal is retried until it succeeds, because proposals fail while there is no leader.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ VERSION_POLL_SECONDS: Final = 0.1
 
 
 async def publish(world: World, config: MemberConfig, node: Node) -> None:
-    """Tell the cluster this member's name and client URLs; returns once the cluster knows."""
+    """Publish this member's name and client URLs. Return once the entry is applied."""
     attributes = internal.MemberAttributes(
         member_id=node.member_id, name=config.name, client_urls=config.advertise_client_urls
     ).SerializeToString()
@@ -44,9 +44,10 @@ async def publish(world: World, config: MemberConfig, node: Node) -> None:
 
 
 async def publish_machines(world: World, node: Node) -> None:
-    """Keep the cluster told which machines of users this member has; returns when it never had any.
+    """Keep this member's published user state machines up to date. Return if it never had any.
 
-    Also when the member that lacked a version has been removed: somebody has to say so.
+    The leader also proposes when a pending version becomes due, e.g. after the member that lacked it is
+    removed.
     """
     while node.machine.custom.definitions or node.machine.custom.had_by(node.member_id):
         custom = node.machine.custom
@@ -63,7 +64,7 @@ async def publish_machines(world: World, node: Node) -> None:
 
 
 async def keep_version(world: World, config: MemberConfig, node: Node) -> None:
-    """As leader, set the cluster's version once; as any member, say when it is known."""
+    """Wait for the cluster version and log it. The leader proposes it if it is unset."""
     major, minor, *_ = config.reported_version.split(".")
     wanted = f"{major}.{minor}.0"
     while not node.machine.cluster_version:
@@ -80,7 +81,7 @@ async def keep_version(world: World, config: MemberConfig, node: Node) -> None:
 
 
 def log_soft_state(world: World, soft_state: SoftState) -> None:
-    """Log that role, leader or term have changed."""
+    """Log a change of role, leader or term."""
     world.probe.log(
         "info",
         "raft state changed",

@@ -1,8 +1,8 @@
-"""Making sure that the log and the applied state that a member finds go together.
+"""Check at startup that the WAL and the backend are consistent.
 
-The log must reach back to what the state holds, and at least as far; one that does not was lost, or put
-there by somebody. The exception is a crash while a snapshot of another member took the place of both: then
-the state is the new one, and the log the old one, which is void.
+The log must connect to the backend's state and reach at least its applied index; otherwise one of them was
+lost or replaced. The exception is a crash during snapshot installation, which leaves the new backend with the
+old, obsolete WAL.
 """
 
 from __future__ import annotations
@@ -18,26 +18,25 @@ __all__ = ["is_void", "match_log"]
 
 
 def is_void(log: Recovered | Recovery, meta: Meta) -> bool:
-    """Whether a log must go: the state came as a snapshot, and a crash was quicker than the log's new start.
+    """Return whether the WAL is obsolete because a crash interrupted a snapshot installation.
 
     Args:
-        log: as it was read.
-        meta: of the backend.
+        log: The recovered WAL.
+        meta: The backend's metadata.
 
     Raises:
-        Corruption: entries are missing between the two, so one of them was lost or replaced.
+        Corruption: There is a gap between the WAL and the backend, so one was lost or replaced.
     """
     entries, base = log.entries, log.base
     if base is not None and base[0] > meta.index:
         raise Corruption(
-            f"the log goes on after entry {base[0]}, but the backend holds only what entries up to "
-            f"{meta.index} did"
+            f"the log starts after entry {base[0]}, but the backend is only applied up to entry {meta.index}"
         )
     if meta.installed and base != (meta.index, meta.term):
         return True
     if entries and entries[0].index > meta.base_index + 1:
         raise Corruption(
-            f"the log begins with entry {entries[0].index}, but the backend says that it goes on after "
+            f"the log begins with entry {entries[0].index}, but the backend expects it to start after "
             f"entry {meta.base_index}"
         )
     if entries and entries[-1].index < meta.index:
@@ -46,8 +45,8 @@ def is_void(log: Recovered | Recovery, meta: Meta) -> bool:
         raise Corruption(f"the log is empty, but entry {meta.index} was applied")
     if not entries and base is None and log.next_index > meta.base_index + 1:
         raise Corruption(
-            f"the log is empty, but it went up to entry {log.next_index - 1}, and the backend says that it "
-            f"goes on after entry {meta.base_index}: files of the log are missing"
+            f"the log is empty, but it reached entry {log.next_index - 1}, and the backend expects it to "
+            f"start after entry {meta.base_index}: WAL segments are missing"
         )
     return False
 
@@ -55,15 +54,15 @@ def is_void(log: Recovered | Recovery, meta: Meta) -> bool:
 async def match_log(
     storage: Storage, recovered: Recovered, meta: Meta
 ) -> tuple[HardState, tuple[Entry, ...], int]:
-    """Make sure that log and backend go together, and finish an installation that was cut short.
+    """Check the WAL against the backend and finish an interrupted snapshot installation.
 
     Returns:
-        What Raft starts from: the hard state, the entries that are not let go, and the term of the entry
-        before them, 0 when it is not known.
+        Raft's initial hard state, the untruncated entries, and the term of the entry before them (0 if
+            unknown).
 
     Raises:
-        Corruption: entries are missing between the two, so one of them was lost or replaced.
-        StorageFailed: the disk failed.
+        Corruption: There is a gap between the WAL and the backend, so one was lost or replaced.
+        StorageFailed: The disk failed.
     """
     hard_state, entries = recovered.hard_state, recovered.entries
     if is_void(recovered, meta):

@@ -1,8 +1,8 @@
-"""What a member finds on its disk when it starts, made into a core and a machine that can go on.
+"""Recover the Raft state and the state machine from disk at startup.
 
-The log says what was promised, the keeper's database what was applied; ``match_log`` makes the two agree. A
-new member's log begins with the entries that name the first members. ``--force-new-cluster`` adds what makes
-this member the only one. The number of the start is counted last, before anything is numbered by it.
+The WAL holds the persisted Raft state and the backend the applied state; ``match_log`` reconciles them. A new
+member's log starts with the bootstrap entries. ``--force-new-cluster`` appends entries that remove all other
+members. The incarnation number is incremented last, before anything uses it.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ ELECTION_TICKS_MIN: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class RecoveredState:
-    """The disk, as it stands, and what it was made into."""
+    """The open storage and the state recovered from it."""
 
     storage: Storage
     keeper: Committer
     state: raft.RaftState
-    incarnation: int  # the number of this start, from 1
+    incarnation: int  # counts starts, from 1
 
 
 async def recover(
     world: World, config: MemberConfig, start: BootstrapResult, resources: ExitStack
 ) -> RecoveredState:
-    """Open the log and the database of ``config.data_dir``; ``resources`` closes what was opened.
+    """Open the WAL and the backend in ``config.data_dir``. Cleanup is registered in ``resources``.
 
     Raises:
-        Rejected: The data directory is in use, or belongs to somebody else.
-        Corruption: The log cannot be trusted, or the disk failed.
+        Rejected: The data directory is locked or belongs to another member.
+        Corruption: The WAL is corrupt or the disk failed.
     """
     member_id = start.identity.member_id
     storage, recovered = await Storage.open(
@@ -77,7 +77,7 @@ async def recover(
         hard_state, added = stand_alone(member_id, hard_state, entries, applied, config.own_peer_urls)
         await storage.append(hard_state, added)
         entries += added
-        world.probe.log("warn", "forced a new cluster of this member alone", changes=len(added))
+        world.probe.log("warn", "forced a new single-member cluster", changes=len(added))
     world.probe.log(
         "info",
         "recovered the log",
@@ -97,11 +97,11 @@ async def recover(
 
 
 async def _defragment(world: World, keeper: Committer, megabytes: int) -> None:
-    """Give holes of so many megabytes back to the file system; 0: never."""
+    """Defragment if that frees at least ``megabytes``; 0 disables it."""
     holes = keeper.backend.size() - keeper.backend.size_in_use()
     if megabytes and holes >= megabytes << 20:
         await keeper.backend.defragment()
-        world.probe.log("info", "defragmented before the start", freed_bytes=holes)
+        world.probe.log("info", "defragmented at startup", freed_bytes=holes)
 
 
 def _raft_config(config: MemberConfig, member_id: int, entries: tuple[Entry, ...]) -> raft.Config:
@@ -130,13 +130,15 @@ def _keeper_limits(config: MemberConfig) -> CommitterConfig:
 
 
 def _next_incarnation(world: World, data_dir: str) -> int:
-    """Count this start of the member, durably, before it numbers anything."""
+    """Durably increment the incarnation number and return it."""
     path = posixpath.join(data_dir, "member", "incarnation")
     previous = 0
     if world.disk.exists(path):
         text = world.disk.read(path)
         if not text.strip().isdigit():
-            raise Corruption(f"{path} should hold a number: restore it from a count that is surely higher")
+            raise Corruption(
+                f"{path} should hold a number: write one that is higher than the number of previous starts"
+            )
         previous = int(text)
     world.disk.write_atomic(path, b"%d\n" % (previous + 1))
     return previous + 1

@@ -1,8 +1,8 @@
-"""What to do about a member that cannot go on: steps that work in its situation, to be copied as they stand.
+"""Generate ready-to-run recovery steps for a member that cannot start or continue.
 
-A damaged log or database is no loss where other members have everything: then this one is replaced. A member
-alone goes on from its database, which lags a tenth of a second behind the log at most; and where the
-database is damaged, too, from a snapshot, or from what can still be read.
+If other members hold the data, a member with a corrupt WAL or database is replaced. A single-member cluster
+is restored from its database, which lags the WAL by at most 100 ms. If the database is also corrupt, it is
+restored from a snapshot or from the rows that are still readable.
 """
 
 from __future__ import annotations
@@ -25,60 +25,54 @@ from .bootstrap import AlreadyStarted
 
 __all__ = ["Command", "describe", "explain", "way_out"]
 
-#: Makes a command line out of a program's name and its arguments.
+#: Builds a command line from a program name and its arguments.
 Command = Callable[..., str]
 
-_NO_FOLDER: Final = (
-    "--data-dir={place} must name a folder, or one that can be made: there is a file in its place."
-)
+_NO_FOLDER: Final = "--data-dir={place} must be a directory, but a file is in the way."
 _DISK: Final = {
-    errno.ENOSPC: "There is no space left on the disk of {place}. Free some, and start the member again: "
-    "nothing "
-    "that was acknowledged is lost.",
-    errno.EDQUOT: "This user's quota on the disk of {place} is used up. Free some of it, and start the "
-    "member "
-    "again: nothing that was acknowledged is lost.",
-    errno.EROFS: "The disk of {place} can only be read. Mount it for writing (after an error of the disk: "
-    "check it "
-    "first), and start the member again.",
-    errno.EACCES: "This user may not write {place}. Start the member as the user to whom it belongs, or "
-    "give it "
-    "to this one.",
+    errno.ENOSPC: "There is no space left on the disk of {place}. Free some space and restart the member; no "
+        "acknowledged write is lost.",
+    errno.EDQUOT: "The user's disk quota for {place} is exceeded. Free some space and restart the member; no "
+        "acknowledged write is lost.",
+    errno.EROFS: "The file system of {place} is read-only. Remount it read-write (check it first after "
+        "a disk error) and restart the member.",
+    errno.EACCES: "This user cannot write to {place}. Run the member as the directory's owner, or change the "
+        "owner.",
     errno.ENOTDIR: _NO_FOLDER,
     errno.EEXIST: _NO_FOLDER,
-    errno.EIO: "The disk of {place} fails. Check it before the member is started on it again.",
+    errno.EIO: "The disk of {place} reported an I/O error. Check it before restarting the member.",
 }  # fmt: skip
 
 
 class _State(NamedTuple):
-    """What the database beside a log says."""
+    """A summary of the member's database."""
 
     revision: int
     members: tuple[MemberView, ...]
-    whole: bool  # every row is what was written
+    whole: bool  # every row passed its checksum
 
 
 def describe(problem: BaseException) -> str:
-    """What is wrong, for a person; never a traceback."""
+    """Return a readable description of an error, without a traceback."""
     if isinstance(problem, OSError) and problem.strerror:
         return f"{problem.filename}: {problem.strerror}" if problem.filename else problem.strerror
     return str(problem) or type(problem).__name__
 
 
 def explain(problem: BaseException) -> str:
-    """The same for programs that are no members, with what the error itself says about what to do."""
+    """Return ``describe(problem)`` followed by the error's first note, for tools other than the server."""
     return "\n".join((describe(problem), *getattr(problem, "__notes__", ())[:1]))
 
 
 def way_out(
     problem: BaseException, disk: Disk, config: MemberConfig, command: Command, arguments: Sequence[str]
 ) -> str:
-    """Steps for whoever reads the error; "": the error says it all.
+    """Return recovery steps for the error, or "" if there is nothing to add.
 
     Args:
-        arguments: what the member was started with.
+        arguments: The member's command-line arguments.
     """
-    if notes := getattr(problem, "__notes__", ()):  # who raised it knew what to do
+    if notes := getattr(problem, "__notes__", ()):  # the error carries its own advice
         return "\n".join(notes)
     if isinstance(problem, (OSError, StorageFailed)):
         return _DISK.get(problem.errno or 0, "").format(place=config.data_dir)
@@ -92,9 +86,9 @@ def way_out(
     others = [one for one in members if one is not own and not one.is_learner]
     if not members and len(config.initial_cluster) > 1:
         return (
-            "The other members hold everything. Remove this one from the cluster and add it again (member "
-            "remove, "
-            f"member add), move {config.data_dir} away, and start it with --initial-cluster-state=existing."
+            "The other members have all the data. Remove this member and add it again (member remove, "
+            f"member add), move {config.data_dir} aside, and start it with "
+            "--initial-cluster-state=existing."
         )
     start = command("tercet", *arguments)
     if own is None or not others:
@@ -105,10 +99,10 @@ def way_out(
 def _without_data(
     problem: AlreadyStarted, disk: Disk, config: MemberConfig, command: Command, arguments: Sequence[str]
 ) -> str:
-    """It has started before, and there is nothing of it where it should be."""
+    """Return the steps for a member that has started before but whose data is missing."""
     [own] = [one for one in problem.members if one.id == problem.own_id]
     others = [one for one in problem.members if one is not own and not one.is_learner]
-    elsewhere = f"If its data is not in {config.data_dir} but elsewhere, name that place."
+    elsewhere = f"If the member's data is not in {config.data_dir}, point --data-dir to it."
     if not others:
         return elsewhere
     return f"{elsewhere} If it is lost:\n{_in_its_place(disk, config, own, others, command, arguments)}"
@@ -118,19 +112,19 @@ def _in_its_place(
     disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], command: Command,
     arguments: Sequence[str],
 ) -> str:  # fmt: skip
-    """How another member takes this one's place, with what the others hold."""
-    alone = len(others) < (len(others) + 1) // 2 + 1  # the other one, without this member
+    """Return the steps to replace this member with one that replicates from the others."""
+    alone = len(others) < (len(others) + 1) // 2 + 1  # the others have no quorum
     steps = _replace(disk, config, own, others, command, arguments, remove=not alone)
     if alone:
         return (
-            f"{others[0].name} holds everything, but cannot decide alone. Start it once with "
-            f"--force-new-cluster, then put a new member in this one's place:\n{steps}"
+            f"{others[0].name} has all the data but no quorum. Start it once with --force-new-cluster, "
+            f"then replace this member:\n{steps}"
         )
-    return f"The other members hold everything. Put a new one in this one's place:\n{steps}"
+    return f"The other members have all the data. Replace this member:\n{steps}"
 
 
 def _look_at(disk: Disk, path: str) -> _State | None:
-    """Read all of a database; None: there is none, or it does not even say who the members are."""
+    """Scan the whole database. Return None if it is missing or its membership is unreadable."""
     if not disk.exists(path):
         return None
     try:
@@ -162,7 +156,7 @@ def _is_whole(rows: BackendView) -> bool:
 
 
 def _alone(disk: Disk, config: MemberConfig, state: _State | None, command: Command, start: str) -> str:
-    """One member without others: from its database, as far as that can be believed."""
+    """Return the steps to restore a single-member cluster from its database or a snapshot."""
     member = posixpath.join(config.data_dir, "member")
     fresh = _unused(disk, posixpath.join(config.data_dir, "restored"))
     name, urls = config.name, config.own_peer_urls
@@ -179,17 +173,17 @@ def _alone(disk: Disk, config: MemberConfig, state: _State | None, command: Comm
         words += ["--wal-dir", log]
         moves += [_away(disk, config.wal_dir), _move(log, config.wal_dir)]
     if state is None:
-        why = "Neither log nor database can be read. Go on from the newest snapshot:"
+        why = "Neither the WAL nor the database is readable. Restore the newest snapshot:"
     elif state.whole:
         why = (
-            f"The database is whole, up to revision {state.revision}; only what was written in the last "
-            "moments before the end may be missing in it. Go on from it:"
+            f"The database is intact up to revision {state.revision}; only the last writes before the "
+            "failure may be missing. Restore from it:"
         )
     else:
         words.append("--skip-hash-check")
         why = (
-            "The database is damaged, too. If there is a snapshot, go on from that: put its name in the "
-            f"place of {source}. If there is none, this takes what can be read, and names the keys in doubt:"
+            f"The database is also corrupt. If you have a snapshot, use it instead of {source}. Otherwise "
+            "these commands salvage the readable data and list the affected keys:"
         )
     return "\n  ".join((why, command("tercetutl", *words), *moves, start))
 
@@ -198,9 +192,9 @@ def _replace(
     disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], command: Command,
     arguments: Sequence[str], *, remove: bool,
 ) -> str:  # fmt: skip
-    """The commands that put a new member in the place of one, beside the others."""
+    """Return the commands that replace ``own`` with a new member."""
     known = [url for other in others for url in other.client_urls[:1]]
-    endpoints = ",".join(known) or "CLIENT-URLS-OF-THE-OTHERS"  # it stopped before they had told theirs
+    endpoints = ",".join(known) or "CLIENT-URLS-OF-THE-OTHERS"  # they were never published
     ctl = ("tercetctl", "--endpoints", endpoints, "member")
     cluster = ",".join(f"{one.name}={url}" for one in (*others, own) for url in one.peer_urls)
     member = posixpath.join(config.data_dir, "member")
@@ -218,11 +212,11 @@ def _move(old: str, new: str) -> str:
 
 
 def _away(disk: Disk, path: str) -> str:
-    """Nothing is deleted: who copies commands from an error should lose nothing by it."""
+    """Return a command that moves a path aside. Suggested commands never delete data."""
     return _move(path, _unused(disk, f"{path}.damaged"))
 
 
 def _unused(disk: Disk, path: str) -> str:
-    """The path, with a number when there is something already."""
+    """Return the path, with a numeric suffix if it already exists."""
     candidates = (path, *(f"{path}{number}" for number in range(2, 1000)))
     return next(one for one in candidates if not disk.exists(one))

@@ -1,12 +1,11 @@
-"""A data directory out of a snapshot file: how a cluster begins anew from its past, or from another etcd's.
+"""Restore a data directory from a Tercet or etcd snapshot file.
 
-Every first member is restored from the same file with the same flags about the cluster; each gets a
-directory as etcd's own restore makes it (``core.etcd.data_dir``), which an etcd can start on, and which
-Tercet takes over when it first starts on it (``net.adopt``). The checks, their order and their words are
-etcd's.
+Every initial member is restored from the same file with the same cluster flags. The directory has the layout
+of etcd's own restore (``core.etcd.data_dir``), so etcd can start on it, and Tercet migrates it on its first
+start (``net.startup.migrate``). The checks, their order and their messages follow etcd.
 
-While it is under way the file ``member/restoring`` is there; a member that finds it does not start. Without
-it a restore that was killed would pass for a new cluster with nothing in it.
+The marker file ``member/restoring`` exists during the restore, and a member that finds it does not start.
+Otherwise an interrupted restore would look like a new, empty cluster.
 """
 
 from __future__ import annotations
@@ -37,14 +36,14 @@ _ROWS_PER_COMMIT: Final = 2000
 
 
 class RestoreError(Rejected):
-    """The snapshot or the flags cannot be used; the text is etcd's."""
+    """The snapshot or the flags are invalid. The message is etcd's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreOptions:
-    """What is to be made of a snapshot; the fields are etcdctl's flags.
+    """Options for ``restore``, named after etcdctl's flags.
 
-    ``data_dir`` "": the name and ``.etcd``.
+    An empty ``data_dir`` means ``<name>.etcd``.
     """
 
     name: str = "default"
@@ -60,7 +59,7 @@ class RestoreOptions:
     mark_compacted: bool = False
 
     def config(self) -> MemberConfig:
-        """The same as a member's configuration."""
+        """Return the equivalent ``MemberConfig``."""
         return MemberConfig(
             name=self.name,
             data_dir=self.data_dir or f"{self.name}.etcd",
@@ -72,11 +71,10 @@ class RestoreOptions:
 
 
 def check_restored(world: World, data_dir: str) -> None:
-    """Refuse a directory whose restore did not come to its end. Raises ``RestoreError``."""
+    """Raise ``RestoreError`` if the directory holds an incomplete restore."""
     if world.disk.exists(_mark(data_dir)):
         raise RestoreError(
-            f"the restore of a snapshot into {data_dir} did not come to its end:"
-            " remove the directory and restore again"
+            f"the snapshot restore into {data_dir} is incomplete: remove the directory and restore again"
         )
 
 
@@ -85,15 +83,14 @@ def _mark(data_dir: str) -> str:
 
 
 async def restore(world: World, snapshot_path: str, options: RestoreOptions) -> str:
-    """Make a data directory from a snapshot, ours or etcd's; the path of the directory.
+    """Create a data directory from a Tercet or etcd snapshot and return its path.
 
     Raises:
-        RestoreRefused: the flags contradict themselves, the directory exists, or the file is not what it
-            should be by its hash.
-        DamagedDatabase: what the hash covers is no etcd database. The directory may be there in part.
-        UnsupportedFormat, CannotApply: this build does not support the snapshot's format or apply version.
+        RestoreError: The flags are inconsistent, the directory exists, or the hash does not match.
+        DamagedDatabase: The content is not an etcd database. A partial directory may remain.
+        UnsupportedFormat, CannotApply: This build does not support the snapshot's format or apply version.
             Nothing was written.
-        OSError, StorageFailed: the disk failed.
+        OSError, StorageFailed: The disk failed.
     """
     config = options.config()
     if options.mark_compacted != (options.bump_revision > 0):
@@ -148,7 +145,7 @@ def _check_repetitions(config: MemberConfig) -> None:
 
 
 async def _check_hash(file: DiskFile, *, skip: bool) -> int:
-    """The bytes that belong to the database."""
+    """Verify the snapshot's hash unless skipped, and return the size of the database without it."""
     size = file.size()
     if not has_hash(size):
         if not skip:
@@ -174,7 +171,7 @@ def _go_bytes(data: bytes) -> str:
 async def _write(
     world: World, config: MemberConfig, source: Import, members: list[MemberView], bump: int
 ) -> None:
-    """The mark comes first: whoever finds it knows that the rest may be missing."""
+    """Write the data directory. The marker is created first and removed last."""
     cluster = cluster_id(tuple(member.id for member in members))
     member = member_id(config.own_peer_urls, config.initial_cluster_token)
     disk, mark = world.disk, _mark(config.data_dir)
@@ -200,7 +197,7 @@ async def _write_database(world: World, path: str, export: Export) -> None:
     try:
         place, done = 0, export.size
         for chunk in export.chunks(_READ_BYTES):
-            if place < done:  # its hash is what a snapshot ends with, and a database does not
+            if place < done:  # omit the snapshot's trailing hash
                 file.write_at(place, chunk)
                 place += len(chunk)
                 await file.sync()
@@ -209,7 +206,7 @@ async def _write_database(world: World, path: str, export: Export) -> None:
 
 
 async def write_backend(world: World, path: str, restored: RestoreJob) -> None:
-    """Put the rows into a backend; they are valid once the last of them is there."""
+    """Write the restored rows to a backend. It becomes valid with the last row."""
     backend = world.disk.open_backend(path)
     try:
         for batch in _batches(restored.changes()):
@@ -219,7 +216,7 @@ async def write_backend(world: World, path: str, restored: RestoreJob) -> None:
 
 
 def _batches(changes: Iterator[Change]) -> Iterator[list[Change]]:
-    """The last row makes the others valid, so that it matters little how they are cut."""
+    """Split the changes into batches. Any split is safe because only the last row validates the rest."""
     batch: list[Change] = []
     for change in changes:
         batch.append(change)

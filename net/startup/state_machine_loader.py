@@ -1,4 +1,4 @@
-"""Users' own code: from ``FILE.py:CLASS`` or ``package.module:CLASS``, as in ``--machine``, to machines."""
+"""Load user state machines from ``--machine`` specs: ``FILE.py:CLASS`` or ``package.module:CLASS``."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ __all__ = ["find_machines", "import_file"]
 
 
 def find_machines(places: Iterable[str]) -> tuple[Definition, ...]:
-    """The machines at these places, in order; raises ``ValueError`` with what is wrong, and where."""
+    """Load the state machines in order. Raises ``ValueError`` naming the invalid spec."""
     found: dict[str, Definition] = {}
     for place in places:
         source, _, name = place.rpartition(":")
         if not source or not name.isidentifier():
-            raise ValueError(f"--machine {place}: write FILE.py:CLASS, or package.module:CLASS")
+            raise ValueError(f"--machine {place}: expected FILE.py:CLASS or package.module:CLASS")
         try:
             definition = definition_of(_class_in(_module(source), name))
-        except Exception as problem:  # whatever the user's code raises while it is imported
+        except Exception as problem:  # importing user code can raise anything
             text = str(problem) or type(problem).__name__
             raise ValueError(f"--machine {place}: {text}") from problem
         if definition.name in found:
-            raise ValueError(f"--machine {place}: there is another machine with the name {definition.name}")
+            raise ValueError(f"--machine {place}: duplicate state machine name {definition.name}")
         found[definition.name] = definition
     return tuple(found.values())
 
@@ -46,10 +46,10 @@ def _look_in(folder: str) -> None:
 
 
 def import_file(source: str) -> ModuleType:
-    """The module in a file, wherever that is; its neighbours can be imported from there on."""
+    """Import a module by file path and add its directory to ``sys.path``."""
     folder, stem = posixpath.dirname(posixpath.abspath(source)), posixpath.basename(source)[:-3]
     _look_in(folder)
-    name = stem if stem not in sys.modules else f"machine_{stem}"  # a queue.py is nobody's queue
+    name = stem if stem not in sys.modules else f"machine_{stem}"  # do not shadow e.g. queue
     spec = spec_from_file_location(name, source)
     assert spec is not None and spec.loader is not None
     module = sys.modules[name] = module_from_spec(spec)
@@ -66,5 +66,5 @@ def _class_in(module: ModuleType, name: str) -> type[StateMachine]:
         if isinstance(value, type) and issubclass(value, StateMachine) and value is not StateMachine
     ]  # fmt: skip
     raise ValueError(
-        f"{name} is no tercet.StateMachine there; there {'is ' + ', '.join(there) if there else 'is none'}"
+        f"{name} is not a tercet.StateMachine; the module defines {', '.join(there) if there else 'none'}"
     )

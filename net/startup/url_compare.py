@@ -1,7 +1,7 @@
-"""Whether two lists of peer URLs mean the same addresses, however they are spelled.
+"""Compare lists of peer URLs by the addresses they resolve to.
 
-A name and its address are the same place; ``localhost`` stays what it is, as in etcd. A name that is not
-known yet is asked for again for a while: where members are started together, names may come later than they.
+As in etcd, ``localhost`` is not resolved. Failed lookups are retried for a while, because DNS records may
+appear after the members when they are started together.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ RETRY_SECONDS: Final = 1.0
 
 
 class UnknownHost(Rejected):
-    """A peer URL names a host that has no address; nothing was bound or written."""
+    """The host of a peer URL cannot be resolved. Nothing was bound or written."""
 
 
 async def same_urls(world: World, some: Iterable[str], others: Iterable[str]) -> bool:
-    """Whether both mean the same addresses; names are only looked up when the texts differ."""
+    """Return whether both lists denote the same addresses. Resolve names only if the strings differ."""
     some, others = tuple(sorted(some)), tuple(sorted(others))
     if some == others or len(some) != len(others):
         return some == others
@@ -34,7 +34,7 @@ async def same_urls(world: World, some: Iterable[str], others: Iterable[str]) ->
 
 
 async def resolved(world: World, urls: Iterable[str]) -> tuple[str, ...]:
-    """The URLs with addresses in place of host names, sorted. Raises ``UnknownHost``."""
+    """Return the sorted URLs with host names resolved. Raises ``UnknownHost``."""
     found = []
     for url in urls:
         address = read_url(url)
@@ -54,12 +54,12 @@ async def _look_up(world: World, address: Address) -> str:
             except OSError as error:
                 if not problem:
                     problem = str(error)
-                    world.probe.log("warn", "failed to resolve a peer URL; trying again",
+                    world.probe.log("warn", "failed to resolve a peer URL; retrying",
                                     host=address.host, error=problem)  # fmt: skip
             await world.clock.sleep(RETRY_SECONDS)
     raise UnknownHost(
-        f"the host {address.host} of a peer URL has no address ({problem}): correct --initial-cluster or "
-        f"--initial-advertise-peer-urls, or have the name known first"
+        f"cannot resolve the peer host {address.host} ({problem}): correct --initial-cluster or "
+        "--initial-advertise-peer-urls, or add the name to DNS"
     )
 
 

@@ -1,1 +1,1 @@
-"""The member's disk: the log, the keeper of applied state, its chunks, scrubbing, and the quota."""
+"""A member's persistent storage: WAL, backend commits, record chunks, compaction and quota."""

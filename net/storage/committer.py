@@ -1,16 +1,16 @@
-"""The keeper of the applied state: brings it to disk in batches, lets the log go, and reads values back.
+"""Commit applied state to the backend in batches, and truncate the log behind it.
 
-The state machine lives in memory and runs ahead of the disk; nothing is lost by that, because the log has
-what is missing. Ten times a second the keeper writes what has changed since the last time, and the index it
-has come to, in one commit of the backend, in a thread. It never writes an entry that this member's own log
-does not hold durably, so the log always reaches at least as far as the backend.
+The state machine lives in memory and runs ahead of the backend, which is safe because the WAL holds the
+difference. Every 100 ms the committer writes the changes and the applied index in one backend commit, in a
+thread. Invariant: an entry is committed to the backend only after it is durable in this member's WAL, so the
+WAL always reaches at least as far as the backend.
 
-Once enough entries have passed, the log is let go up to some way behind what the backend holds: members
-that lag a little should not need a snapshot. The order matters: first the backend says durably where the
-log begins, then Raft forgets, then the files go.
+After enough entries the log is truncated, keeping a tail so that slightly lagging followers need no snapshot.
+The order matters: the backend durably records the new log base, then Raft drops the entries, then the WAL
+segments are deleted.
 
-A compaction is carried out here, too: a few records at a time, so that nobody waits for it; what it drops
-goes from the disk with the next commits, and chunks of which little is left are written anew.
+The committer also drives physical compaction, a few records at a time so that requests do not stall. Later
+commits delete the dropped records from disk and rewrite sparse chunks.
 """
 
 from __future__ import annotations
@@ -51,18 +51,18 @@ from .wal import Storage, failure
 
 __all__ = ["COMMIT_SECONDS", "Committer", "CommitterConfig"]
 
-#: How often the state goes to disk.
+#: Interval between backend commits.
 COMMIT_SECONDS: Final = 0.1
-#: The log is let go after so many bytes, too, and that much of it is kept behind at most.
+#: The log is also truncated after this many bytes, and the retained tail is limited by size.
 RELEASE_BYTES: Final = 64 << 20
 KEPT_BYTES: Final = 16 << 20
-#: The most that is kept for members that are sent a snapshot.
+#: Maximum log size retained for followers that are receiving a snapshot.
 LENT_BYTES: Final = 256 << 20
-_SETTLED_AT_ONCE: Final = 10_000  # records, in one turn
+_SETTLED_AT_ONCE: Final = 10_000  # records per loop iteration
 
 
 class CommitSource(Protocol):
-    """What the keeper needs of ``net.node.node.Node``."""
+    """The part of ``net.node.node.Node`` that the committer uses."""
 
     machine: Machine
 
@@ -75,28 +75,28 @@ class CommitSource(Protocol):
 
 
 class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """When the log is let go, how compactions are paced, and what is made of the rows."""
+    """Settings for log truncation, compaction pacing and state loading."""
 
     snapshot_count: int = 100_000  # entries
-    catchup_entries: int = 5_000  # kept behind
-    scrub_records: int = 1_000  # dropped in one step of a compaction
-    scrub_seconds: float = 0.01  # between two steps
-    resident_bytes: int = RESIDENT_BYTES  # of values in memory that are on disk, too
-    machines: tuple[Definition, ...] = ()  # what makes users' machines of their rows
+    catchup_entries: int = 5_000  # retained after truncation
+    scrub_records: int = 1_000  # dropped per compaction step
+    scrub_seconds: float = 0.01  # between steps
+    resident_bytes: int = RESIDENT_BYTES  # size of the in-memory value cache
+    machines: tuple[Definition, ...] = ()  # user state machines
 
 
 class Committer:
-    """The backend of one member and what is known about it.
+    """Owns one member's backend and keeps it up to date.
 
-    ``machine`` and ``meta`` are what was found on disk at the start; ``meta`` then follows the commits.
+    ``machine`` and ``meta`` are loaded from disk at startup; ``meta`` is updated by each commit.
     """
 
     def __init__(self, world: World, data_dir: str, storage: Storage, limits: CommitterConfig) -> None:
         """Open the backend and load the state from it.
 
         Raises:
-            Corruption: it cannot be trusted.
-            OSError: the disk fails.
+            Corruption: The backend is corrupt.
+            OSError: The disk failed.
         """
         self._world = world
         self._folder = posixpath.join(data_dir, "member")
@@ -104,17 +104,17 @@ class Committer:
         self._storage = storage
         self._limits = limits
         self._node: CommitSource | None = None
-        self._bed = Waker()  # where ``run`` sleeps while there is nothing to keep
-        self._busy = trio.Lock()  # a commit, a defragmentation or an installation is under way
+        self._bed = Waker()  # wakes ``run`` when it is idle
+        self._busy = trio.Lock()  # held during a commit, defragmentation or installation
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
-        self._progress: deque[tuple[int, int]] = deque()  # index and bytes of the log, by commit
+        self._progress: deque[tuple[int, int]] = deque()  # (index, WAL bytes written) per commit
         #: Called after each commit, when the sizes may have changed.
         self.on_commit: list[Callable[[], None]] = []
         self._scrubbed: list[Callable[[], None]] = []
         self._scrubber = CompactionRunner(world, limits.scrub_records)
         self._lender = LogRetention(world.clock)
-        self._announced = 0  # the base that Raft and the log know
+        self._announced = 0  # the last log base reported to Raft and the WAL
         self._remove_leftovers()
         self.backend: Backend = world.disk.open_backend(self._path)
         try:
@@ -126,12 +126,12 @@ class Committer:
             raise
 
     def attach(self, node: CommitSource) -> None:
-        """This node's state is to be kept; to be called before ``run``."""
+        """Set the node whose state is committed. Call this before ``run``."""
         self._node = node
         node.on_applied.append(self._bed.wake)
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
-        """A consistent state to be sent to another member, and what it stands for; the caller closes it."""
+        """Return snapshot metadata and a consistent view to send to a peer. The caller closes the view."""
         view = self.backend.view()
         row = view.get(META_BUCKET, META_KEY)
         if row is None:
@@ -140,13 +140,13 @@ class Committer:
         return decode_meta(row).configuration, view
 
     def lend(self, member_id: int) -> tuple[SnapshotMeta, BackendView]:
-        """As ``view``, for a member that is going to install it: the log behind it is kept meanwhile."""
+        """Like ``view``, but retain the log after the snapshot while ``member_id`` installs it."""
         meta, view = self.view()
         return meta, self._lender.lend(member_id, meta.index, view)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Keep the state until cancelled; an error of the disk is raised and must stop the node."""
+        """Commit periodically until cancelled. A disk error is raised and must stop the node."""
         clock, node = self._world.clock, self._node
         assert node is not None
         due = clock.monotonic() + COMMIT_SECONDS
@@ -170,35 +170,35 @@ class Committer:
                 due = clock.monotonic() + COMMIT_SECONDS
 
     def _is_idle(self, machine: Machine) -> bool:
-        """Nothing is to be done before the next entry is applied, or a snapshot installed."""
+        """Return whether there is no work until the next entry is applied or a snapshot is installed."""
         return not (machine.scrubbing or self._scrubbed or self._discarded or self._is_due(machine))
 
     async def commit(self) -> None:
-        """Write what has changed; nothing happens when the log is behind, or nothing has changed."""
+        """Commit pending changes. Do nothing if there are none or the WAL is behind the applied state."""
         node = self._node
         assert node is not None
         if not self._is_due(node.machine):
-            return  # an idle member does not even wait its turn
+            return  # avoid the lock's checkpoint when idle
         async with self._busy:
             index = node.machine.applied_index
             if self._is_due(node.machine) and node.state.persisted_index >= index == node.state.applied_index:
                 await self._commit(node)
 
     async def defragment(self) -> None:
-        """Finish what a compaction has left to do, then give the file's holes back to the file system.
+        """Finish any pending compaction, then return the backend's free space to the file system.
 
-        Everything goes on meanwhile, but commits wait.
+        The member keeps serving, but commits wait.
         """
         node = self._node
         assert node is not None
         while node.machine.scrubbing:
             self._scrubber.step(node.machine)
-            if node.machine.store.is_held_back:  # by a reader, who may be slow
+            if node.machine.store.is_held_back:  # by a possibly slow reader
                 await self._world.clock.sleep(self._limits.scrub_seconds)
             else:
                 await trio.lowlevel.checkpoint()
-        await self.commit()  # what was dropped
-        await self.commit()  # what was written anew for it
+        await self.commit()  # the dropped records
+        await self.commit()  # the chunks rewritten as a result
         async with self._busy:
             self._world.probe.point("keeper.defragment.before")
             await self.backend.defragment()
@@ -206,7 +206,7 @@ class Committer:
         self._tell()
 
     def when_scrubbed(self, done: Callable[[], None]) -> None:
-        """Call ``done`` once nothing is left of the compactions so far: at once, or in the keeper's task."""
+        """Call ``done`` when pending compactions finish: immediately, or later from the committer's task."""
         if self._node is None or not self._node.machine.scrubbing:
             done()
         else:
@@ -216,10 +216,10 @@ class Committer:
         for listener in self.on_commit:
             listener()
 
-    # ---- snapshots from others
+    # ---- received snapshots
 
     async def receive(self) -> Backend:
-        """An empty backend for the rows of a snapshot; give it to ``install``, or ``discard`` it."""
+        """Return an empty staging backend for a snapshot. Pass it to ``install`` or ``discard``."""
         disk = self._world.disk
         async with self._staging:
             await disk.offload(self._remove_leftovers)
@@ -239,31 +239,31 @@ class Committer:
                 self._discarded = False
 
     async def install(self, received: Backend, hard_state: HardState) -> Machine:
-        """Put a received state in place of backend and log; the machine that it makes.
+        """Replace the backend and the log with a received snapshot, and return the new state machine.
 
-        A crash in the middle leaves the old state and log, or the new state; then the next start finds that
-        the log is older, and makes it void.
+        A crash leaves either the old backend and log, or the new backend; in that case the next start detects
+        and discards the obsolete log.
 
         Args:
-            hard_state: to be written to the log with it.
+            hard_state: Written to the new log.
 
         Raises:
-            Corruption: the rows make no state; nothing was changed.
-            StorageFailed, OSError: the disk failed; the node must stop.
+            Corruption: The snapshot is invalid. Nothing was changed.
+            StorageFailed, OSError: The disk failed. The node must stop.
         """
         row = received.get(META_BUCKET, META_KEY)
         if row is None:
-            raise Corruption("the snapshot that was received has no meta row")
+            raise Corruption("the received snapshot has no meta row")
         meta = decode_meta(row)
         meta = msgspec.structs.replace(meta, base_index=meta.index, base_term=meta.term, installed=True)
         await received.commit([(META_BUCKET, META_KEY, encode_meta(meta))])
-        with trio.CancelScope(shield=True), collector_paused():  # a thread reads what would be closed
+        with trio.CancelScope(shield=True), collector_paused():  # the thread is using the backend
             loaded = await self._world.compute.run(partial(load_machine, received, self._limits.machines))
         self._world.probe.point("keeper.install.staged")
         disk = self._world.disk
         async with self._busy:
             received.close()
-            old = self.backend  # serves what the present machine still reads
+            old = self.backend  # the current state machine still reads from it
             await disk.offload(partial(disk.rename, f"{self._path}.new", self._path))
             self._world.probe.point("keeper.install.renamed")
             await disk.offload(partial(disk.sync_dir, self._folder))
@@ -282,7 +282,7 @@ class Committer:
         """Close the backend."""
         self.backend.close()
 
-    # ---- what a commit writes
+    # ---- commits
 
     def _is_due(self, machine: Machine) -> bool:
         meta, store = self.meta, machine.store
@@ -322,7 +322,7 @@ class Committer:
         await self._let_go(node)
         self._tell()
 
-    # ---- the log
+    # ---- log truncation
 
     def _next_meta(self, machine: Machine, state: RaftState) -> Meta:
         base_index, base_term = self._next_base(state)
@@ -338,7 +338,7 @@ class Committer:
         )
 
     def _next_base(self, state: RaftState) -> tuple[int, int]:
-        """Where the log may begin: what the backend holds already decides, less what is kept behind."""
+        """Return the next log base (index, term): the backend's index minus the retained tail."""
         meta, limits, progress = self.meta, self._limits, self._progress
         written = self._storage.written_bytes
         progress.append((meta.index, written))
@@ -346,7 +346,7 @@ class Committer:
         large = written - progress[0][1] >= RELEASE_BYTES
         if passed <= 0 or (passed < limits.snapshot_count and not large):
             return meta.base_index, meta.base_term
-        # Who asks for less than is kept behind would let go, and say so, with every commit.
+        # A snapshot count below the tail length would otherwise truncate, and log it, on every commit.
         step = 1 if large or limits.snapshot_count >= limits.catchup_entries else limits.catchup_entries
         base = meta.index - limits.catchup_entries
         for index, before in progress:
@@ -374,7 +374,7 @@ class Committer:
             self._world.probe.point("keeper.release.announced")
             await self._storage.release(meta.base_index)
 
-    # ---- the beginning
+    # ---- loading
 
     def _adopt(self, loaded: LoadedState) -> None:
         self.machine, self._chunks = loaded.machine, loaded.chunks
@@ -387,7 +387,7 @@ class Committer:
         resident.fetch, resident.fetch_all = reader.fetch, reader.fetch_all
 
     def _remove_leftovers(self) -> None:
-        """What a transfer that was cut short has left behind, and LMDB's lock file of a renamed backend."""
+        """Remove the staging backend of an interrupted transfer and its LMDB lock file."""
         self._remove(f"{self._path}.new")
         self._remove(f"{self._path}.new-lock")
 

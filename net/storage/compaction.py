@@ -1,8 +1,8 @@
-"""Carrying compactions out, a step at a time, and saying what that took.
+"""Run physical compaction incrementally and record its metrics.
 
-A compaction takes effect at once; the records that it leaves over are dropped afterwards, in steps so small
-that nobody waits for them. ``CompactionRunner`` makes one step when it is asked, and keeps the numbers that
-etcd's metrics give of a compaction: each step's time, the time of the whole, the records dropped.
+A compaction takes effect logically at once; the obsolete records are dropped afterwards in steps small enough
+not to stall requests. ``CompactionRunner`` runs one step per call and records etcd's compaction metrics: step
+duration, total duration and records dropped.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ _PREFIX = "etcd_debugging_mvcc_db_compaction"
 
 
 class CompactionRunner:
-    """The steps of one member's compactions.
+    """Runs the compaction steps of one member.
 
     Args:
-        records: dropped in one step, about.
+        records: Approximate number of records dropped per step.
     """
 
     def __init__(self, world: World, records: int) -> None:
         self._world = world
         self._records = records
-        self._began: float | None = None  # monotonic seconds of the first step; None: nothing is under way
+        self._began: float | None = None  # monotonic time of the first step; None if idle
         self._dropped = 0
 
     def step(self, machine: Machine) -> None:
-        """Make one step of ``machine.scrub``; to be called while ``machine.scrubbing``."""
+        """Run one step of ``machine.scrub``. Call it only while ``machine.scrubbing``."""
         clock, probe, store = self._world.clock, self._world.probe, machine.store
         started = clock.monotonic()
         if self._began is None:

@@ -20,14 +20,14 @@ def _path(data_dir: str) -> str:
 def check_directory(disk: Disk, data_dir: str, log_folder: str = "") -> None:
     """Check the format of a data directory and its WAL without modifying either.
 
-    A missing or empty directory passes, and so does one of etcd.
+    A missing or empty directory passes, and so does an etcd data directory.
 
     Args:
-        log_folder: the directory of the WAL; "": do not check the WAL.
+        log_folder: The WAL directory, or "" to skip the WAL check.
 
     Raises:
-        UnsupportedFormat: this build cannot read the directory.
-        OSError: a file cannot be read.
+        UnsupportedFormat: This build cannot read the directory.
+        OSError: A file cannot be read.
     """
     if disk.exists(_path(data_dir)):
         check_format(disk.read(_path(data_dir)), f"the data directory {data_dir}")

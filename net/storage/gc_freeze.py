@@ -1,9 +1,8 @@
-"""Keeping Python's garbage collector from looking at a state while it is built, and after.
+"""Pause the garbage collector while a large state is loaded, then freeze the result.
 
-Loading a million keys makes millions of objects and no garbage. The collector cannot know: it looked at all
-of them time and again, which took as long as the loading itself, and once more, all at once, when the member
-was already serving. So it pauses, and what is there at the end is taken out of its sight. What goes away by
-counting references still does.
+Loading a million keys creates millions of objects and no garbage. Repeated collections took as long as the
+load itself, and one more full collection ran while the member was already serving. Frozen objects are still
+freed by reference counting.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ __all__ = ["collector_paused"]
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """Build something large that stays. Without effect where the collector is off anyway."""
+    """Disable the garbage collector in the block, then ``gc.freeze``. A no-op if it is already disabled."""
     if not gc.isenabled():
         yield
         return

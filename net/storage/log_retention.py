@@ -1,7 +1,7 @@
-"""Snapshots that are lent to members: the log behind them is kept, or their receivers would need another.
+"""Retain the log after a snapshot while a follower receives and loads it.
 
-A large state takes minutes to send and to load. If the log were let go meanwhile, as it is in a busy cluster,
-the member would come back only to be told that it needs a snapshot, again and again.
+A large snapshot takes minutes to send and load. If a busy leader truncated its log meanwhile, the follower
+would need another snapshot and might never catch up.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from ..world import BackendView, Clock
 
 __all__ = ["LogRetention"]
 
-#: How long a member has for loading what it was sent.
+#: How long the log is retained after a transfer, while the follower loads the snapshot.
 LOADING_SECONDS: Final = 60.0
 
 
 class LogRetention:
-    """The snapshots on their way to others, and those that were sent lately."""
+    """Tracks snapshots that are in flight or were sent recently."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        #: A member that is loading one may be offered others, in vain: it goes on behind the first.
+        #: A follower may be offered more snapshots while it loads one, but it resumes after the first.
         self._lent: list[_Lent] = []
 
     def lend(self, member_id: int, index: int, view: BackendView) -> BackendView:
-        """``view``, whose newest entry is ``index``: who closes it has sent all of it, or given up."""
+        """Track ``view``, a snapshot at ``index``. Closing the returned view marks the transfer's end."""
         lent = _Lent(member_id, view, index, self._clock)
         self._lent.append(lent)
         return lent
 
     def needed_from(self, state: RaftState, base_index: int) -> int | None:
-        """The entry behind which the log is needed; None: by nobody, or this member does not lead.
+        """Return the index after which the log must be retained, or None if unneeded or not the leader.
 
-        ``base_index``: the log goes on after it; who would need more will need another snapshot.
+        The log starts after ``base_index``; followers that need older entries will get another snapshot.
         """
         if state.leadership is None:
             self._lent.clear()
@@ -53,7 +53,7 @@ class LogRetention:
 
 
 class _Lent:
-    """A view that knows until when the log behind it is needed."""
+    """A backend view with a deadline for retaining the log after it."""
 
     def __init__(self, member_id: int, view: BackendView, index: int, clock: Clock) -> None:
         self.member_id = member_id

@@ -1,9 +1,9 @@
-"""The quota of the database: how large a member lets it grow, and the alarm when it would grow beyond.
+"""Enforce the backend size quota and raise the NOSPACE alarm.
 
-A request that would not fit is refused by the member that got it, which raises the NOSPACE alarm for the
-whole cluster; then every member refuses to grow until somebody compacts, defragments and disarms. What a
-request costs is estimated as in etcd. The size is known by commits; what was let in since the last one is
-added to it. Far from the limit nothing is counted at all.
+The member that receives a request that would exceed the quota rejects it and raises a cluster-wide NOSPACE
+alarm. All members then reject growth until an operator compacts, defragments and disarms the alarm. Request
+costs are estimated as in etcd. The size is the last committed size plus the cost of requests admitted since.
+Far below the limit, no accounting is done.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 __all__ = ["DEFAULT_QUOTA_BYTES", "LEASE_COST", "Quota", "put_cost", "txn_cost"]
 
-#: What etcd takes for 0.
+#: etcd's default, used when the flag is 0.
 DEFAULT_QUOTA_BYTES: Final = 2 << 30
-#: What a lease is taken to cost.
+#: Estimated cost of a lease in bytes.
 LEASE_COST: Final = 320
-_RECORD_COST: Final = 256  # beside key and value
-_TIGHT_BYTES: Final = 512 << 20  # more than can be let in between two commits
+_RECORD_COST: Final = 256  # overhead in addition to key and value
+_TIGHT_BYTES: Final = 512 << 20  # more than can be admitted between two commits
 
 
 class _Member(Protocol):
@@ -35,12 +35,12 @@ class _Member(Protocol):
 
 
 class Quota:
-    """One member's quota.
+    """One member's backend quota.
 
     Args:
-        limit: bytes; 0: etcd's default of 2 GiB; below 0: none.
+        limit: Quota in bytes. 0 means etcd's default of 2 GiB; a negative value disables the quota.
 
-    ``tight``: the limit is near enough that requests must be asked about with ``refuse``.
+    ``tight`` is true when the size is close enough to the limit that requests must go through ``refuse``.
     """
 
     def __init__(self, member: _Member, limit: int) -> None:
@@ -51,14 +51,14 @@ class Quota:
         self.refresh()
 
     def refresh(self) -> None:
-        """The size has changed: a commit, or a defragmentation."""
+        """Update the accounting after a commit or a defragmentation."""
         self._let_in = 0
         self.tight = self.limit > 0 and self._member.database_size()[0] + _TIGHT_BYTES > self.limit
 
     def refuse(self, cost: int, refused: Callable[[RpcError], None]) -> bool:
-        """Whether a request does not fit; then ``refused`` is called once the alarm is raised.
+        """Return whether the request exceeds the quota; if so, call ``refused`` once the alarm is raised.
 
-        What puts nothing costs nothing, and always fits: how else would there be room again.
+        Requests with zero cost always pass, so that space can be freed.
         """
         member = self._member
         if not (self.tight and cost) or member.database_size()[0] + self._let_in + cost < self.limit:
@@ -75,12 +75,12 @@ class Quota:
 
 
 def put_cost(request: rpc.PutRequest) -> int:
-    """The bytes that a put is taken to cost."""
+    """Return the estimated cost of a put in bytes."""
     return _RECORD_COST + len(request.key) + len(request.value)
 
 
 def txn_cost(request: rpc.TxnRequest) -> int:
-    """The bytes that the dearer branch of a transaction is taken to cost."""
+    """Return the estimated cost of a transaction's more expensive branch in bytes."""
     return max(_list_cost(request.success), _list_cost(request.failure))
 
 

@@ -1,8 +1,7 @@
-"""The store's records in the backend: reading values back, and what a commit changes of them.
+"""Read the store's values from backend chunks, and compute the chunk changes of a commit.
 
-Records lie in chunks (``core.mvcc.chunks``). A commit adds chunks of those that came since the last one,
-notes which records are not wanted any more, and removes or writes anew a bounded number of chunks of which
-little is wanted.
+Records are stored in chunks (``core.mvcc.chunks``). A commit writes new chunks for the records added since
+the last one, marks dropped records, and deletes or rewrites a bounded number of sparse chunks.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ from ..world import Backend, Change
 
 __all__ = ["ChunkCommit", "ValueReader"]
 
-_REWRITES: Final = 32  # chunks read back and written anew in one commit
+_REWRITES: Final = 32  # chunks rewritten per commit
 
 
 class ValueReader:
-    """Reads values back for one store."""
+    """Reads one store's values from the backend."""
 
     def __init__(self, backend: Backend, chunks: ChunkMap) -> None:
         self._backend = backend
@@ -74,9 +73,9 @@ class ValueReader:
 
 
 class ChunkCommit:
-    """What one commit writes of the records that came and went since the last one; made in the loop.
+    """The chunk changes of one commit. Construct it in the event loop.
 
-    ``records`` came, and are on disk after it.
+    ``records`` are the new records, which are on disk after the commit.
     """
 
     def __init__(self, backend: Backend, chunks: ChunkMap, store: Store) -> None:
@@ -84,7 +83,7 @@ class ChunkCommit:
         self._added: list[tuple[Place, int]] = []
         self.records, dropped = store.take_fresh()
         news = place_of(self.records[0]) if self.records else None
-        late: dict[Place, None] = {}  # dropped before they were ever on disk
+        late: dict[Place, None] = {}  # dropped before they were written
         for record in dropped:
             place = place_of(record)
             if news is not None and place >= news:
@@ -100,7 +99,7 @@ class ChunkCommit:
         self._rows += chunks.take_gone([run for run, _ in self._replaced])
 
     def rows(self) -> Iterator[Change]:
-        """The rows, to be asked for once, in a thread."""
+        """Yield the backend changes. Called once, from the commit thread."""
         for chunk in cut_chunks(self.records):
             place = place_of(chunk[0])
             self._added.append((place, len(chunk)))
@@ -108,14 +107,14 @@ class ChunkCommit:
         yield from self._rows
 
     def done(self) -> None:
-        """They are on disk."""
+        """Update the chunk map after a successful commit."""
         for run, count in self._replaced:
             self._chunks.replace(run, count)
         for place, count in self._added:
             self._chunks.add(place, count)
 
     def _rewrite(self, run: list[Place], records: Chunk) -> None:
-        """Of a run of chunks only these records are wanted."""
+        """Replace a run of chunks with one chunk of its live records."""
         for place in run[1:] if records else run:
             key = chunk_key(place)
             self._rows += ((INDEX_BUCKET, key, None), (DATA_BUCKET, key, None))
@@ -130,7 +129,7 @@ def _rows_of(place: Place, chunk: Chunk) -> tuple[Change, Change]:
 
 
 def _wanted_of(run: Iterable[Place], backend: Backend, chunks: ChunkMap, store: Store) -> Iterator[Record]:
-    """The records of some chunks that are still wanted, with their values."""
+    """Yield the live records of a run of chunks, with their values."""
     for place in run:
         if not chunks.wanted(place):
             continue

@@ -1,13 +1,13 @@
-"""The member's durable state: the driver of the write-ahead log.
+"""The I/O driver of the write-ahead log.
 
-``core.wal`` says what bytes mean; this module opens the data directory, recovers, and appends with one write
-and one sync per record. At most one record is unsynced at any time, which is what makes a torn tail
-recognisable. After a failed write or sync nothing is known about the file, so the storage refuses
-everything from then on and the node stops: a later start recovers what was really kept.
+``core.wal`` defines the format. This module opens the directory, recovers the log, and appends with one write
+and one fsync per record. Invariant: at most one record is unsynced at any time, which makes a torn tail
+distinguishable from corruption. After a failed write or fsync the file's content is unknown, so all later
+appends fail and the node stops; the next start recovers what was persisted.
 
-Layout: ``<sequence>-<first index>.wal`` and ``lock`` in ``<data dir>/member/wal``, or in the folder of
-``--wal-dir``. Segments go, oldest first, once the backend holds what their entries did (``release``). Each
-segment begins with the hard state, so none of those before it is needed for that.
+Layout: ``<sequence>-<first index>.wal`` and ``lock`` in ``<data dir>/member/wal`` or in ``--wal-dir``.
+Segments are deleted oldest first once the backend covers their entries (``release``). Each segment starts
+with the hard state, so it does not depend on earlier segments.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ from ..world import DiskFile, DiskLock, World
 
 __all__ = ["DirectoryLocked", "Recovered", "Storage", "StorageFailed", "failure"]
 
-#: Small records bring zeros along up to a multiple of this, so that the syncs of the next ones need not
-#: make the file system convert preallocated blocks (5 KB records: 150 against 200 µs a sync on ext4).
+#: Small records are followed by zeros up to a multiple of this size, so that later fsyncs need not convert
+#: preallocated blocks (5 KB records on ext4: 150 instead of 200 µs per fsync).
 _ZERO_AHEAD = 64 << 10
 _SMALL_RECORD = 16 << 10
-#: A sync that takes longer is worth a line in the log, as in etcd.
+#: Slower fsyncs are logged, as in etcd.
 SLOW_SYNC_SECONDS = 1.0
-#: What a hard state adds to a record at most.
+#: Maximum size that a hard state adds to a record.
 _HARD_STATE_BYTES = 64
 
 
@@ -54,9 +54,9 @@ class DirectoryLocked(Rejected):
 
 
 class StorageFailed(Corruption):
-    """A write or sync failed: what the file holds is unknown until the next start. The node must stop.
+    """A write or fsync failed, so the file's content is unknown until restart. The node must stop.
 
-    ``errno`` is the system's, 0 when it named none.
+    ``errno`` is the OS error number, or 0 if there is none.
     """
 
     def __init__(self, text: str, errno: int = 0) -> None:
@@ -65,21 +65,21 @@ class StorageFailed(Corruption):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """What the log held. A new directory gives the empty hard state and no entries."""
+    """The recovered log. A new directory has an empty hard state and no entries."""
 
     hard_state: HardState
-    entries: tuple[Entry, ...]  # from any index on: older ones may have been released
-    fresh: bool  # the directory was made just now
-    torn_bytes: int  # cut from the end; 0 after a clean stop
-    base: tuple[int, int] | None = None  # index and term: a snapshot took the place of the log up to here
-    next_index: int = 1  # of the entry that follows; those before it may have been released
+    entries: tuple[Entry, ...]  # may start at any index after truncation
+    fresh: bool  # the log was just created
+    torn_bytes: int  # removed from the tail; 0 after a clean shutdown
+    base: tuple[int, int] | None = None  # (index, term) of the snapshot that replaced the log
+    next_index: int = 1  # index of the next entry to append
 
 
 class Storage:
-    """The open log of one member. One task uses it; appends must not overlap."""
+    """One member's open WAL. It is used by a single task; appends must not overlap."""
 
     def __init__(self, world: World, folder: str, lock: DiskLock, identity: Identity, capacity: int) -> None:
-        """Not for callers: use ``Storage.open``."""
+        """Internal; use ``Storage.open``."""
         self._world = world
         self._folder = folder
         self._lock = lock
@@ -91,10 +91,10 @@ class Storage:
         self._position = Position(0, 0, 0)
         self._zeroed_to = 0
         self._next_index = 1
-        self._hard_state: HardState | None = None  # the newest that was written
-        self._segments: list[tuple[str, int]] = []  # path, highest index of an entry in it; the last is open
+        self._hard_state: HardState | None = None  # the last one written
+        self._segments: list[tuple[str, int]] = []  # (path, highest entry index); the last is open
         self._highest = 0  # in the open segment
-        self.written_bytes = 0  # since the start
+        self.written_bytes = 0  # since startup
         self._failure: StorageFailed | None = None
         self._appending = False
 
@@ -108,22 +108,22 @@ class Storage:
         folder: str = "",
         segment_bytes: int = SEGMENT_BYTES,
     ) -> tuple[Storage, Recovered]:
-        """Open or make the data directory, recover its log and cut a torn tail.
+        """Open or create the WAL, recover it, and remove a torn tail.
 
         Args:
-            world: the member's machine.
-            data_dir: made with mode 0700 when missing.
-            identity: who we are; a directory of anybody else is refused.
-            folder: of the log; "": the data directory's own.
-            segment_bytes: capacity of new segments, at least 4096.
+            world: The member's host environment.
+            data_dir: Created with mode 0700 if missing.
+            identity: The expected cluster and member IDs.
+            folder: The WAL directory, or "" for the default inside ``data_dir``.
+            segment_bytes: Capacity of new segments, at least 4096.
 
         Raises:
-            DirectoryLocked: another process holds the directory.
-            WrongDirectory: it belongs to another cluster or member, or has a record of an unknown kind.
-            UnsupportedFormat: a segment has another format version.
-            Corruption: the log cannot be trusted (which file, which offset, what to do); no
-                segment was changed, only leftover temporary files may be gone.
-            StorageFailed: the disk failed or is full.
+            DirectoryLocked: Another process holds the directory.
+            WrongDirectory: It belongs to another cluster or member, or has a record of an unknown kind.
+            UnsupportedFormat: A segment has another format version.
+            Corruption: The log is corrupt; the message gives the file and offset. No segment was changed, but
+                leftover temporary files may have been deleted.
+            StorageFailed: The disk failed or is full.
         """
         if segment_bytes < 4096:
             raise ValueError(f"need segment_bytes >= 4096, got {segment_bytes}")
@@ -136,14 +136,14 @@ class Storage:
             lock = disk.lock(posixpath.join(folder, "lock"))
         except BlockingIOError as problem:
             error = DirectoryLocked(f"the data directory {data_dir} is in use by another process")
-            for note in getattr(problem, "__notes__", ()):  # who that is
+            for note in getattr(problem, "__notes__", ()):  # identifies the lock holder
                 error.add_note(note)
             raise error from None
         except OSError as problem:
             raise failure("open", data_dir, problem) from problem
         storage = cls(world, folder, lock, identity, segment_bytes)
         try:
-            # A start may find names that the one before it has made, and was killed before it synced them.
+            # The previous process may have been killed before it synced these directories.
             for path in (data_dir or ".", posixpath.join(data_dir, "member"), folder):
                 disk.sync_dir(path)
             return storage, await storage._recover()
@@ -155,12 +155,12 @@ class Storage:
             raise
 
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
-        """Make a hard state and entries durable: one write and one sync, in a thread.
+        """Persist a hard state and entries with one write and one fsync, in a thread.
 
-        Entries replace the log from the first one's index on.
+        The entries overwrite the log from the index of the first one.
 
         Raises:
-            StorageFailed: the disk refused. Nothing may be acknowledged any more; the node stops.
+            StorageFailed: The disk failed. The node must stop without acknowledging anything else.
         """
         self._begin()
         try:
@@ -178,10 +178,10 @@ class Storage:
         self._end(position, hard_state, entries, started, offset)
 
     async def restart_at(self, index: int, term: int, hard_state: HardState) -> None:
-        """Make the log void up to ``index``, and go on after it: a snapshot holds what the entries did.
+        """Discard the log and continue after ``index``, which an installed snapshot covers.
 
         Raises:
-            StorageFailed: the disk refused; a later start finds the old log, or the new one.
+            StorageFailed: The disk failed. The next start finds either the old or the new log.
         """
         self._begin()
         try:
@@ -226,7 +226,7 @@ class Storage:
             raise self._fail(problem) from problem
 
     def close(self) -> None:
-        """Close the file and let the directory go; idempotent."""
+        """Close the file and release the directory lock. Idempotent."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -276,14 +276,14 @@ class Storage:
     def _encode(
         self, hard_state: HardState | None, entries: tuple[Entry, ...]
     ) -> tuple[DiskFile, int, bytes, Position]:
-        """The file, where to write, what (with zeros ahead), and the position after it.
+        """Return the file, the write offset, the zero-padded record and the position after it.
 
         A position beyond ``_zeroed_to`` means that the record does not fit: rotate and encode again.
         """
         file, header = self._file, self._header
         assert file is not None and header is not None
         offset = self._position.offset
-        if offset == HEADER_BYTES:  # no earlier segment may be needed for the hard state
+        if offset == HEADER_BYTES:  # every segment starts with the hard state
             hard_state = hard_state or self._hard_state
         data, position = encode_record(self._position, hard_state, entries)
         if self._zeroed_to < position.offset <= header.capacity:
@@ -334,13 +334,13 @@ class Storage:
         return posixpath.join(self._folder, segment_name(header))
 
     async def _recover(self) -> Recovered:
-        """Read all segments, cut a torn tail, and make the log ready to append."""
+        """Read all segments, remove a torn tail, and prepare the log for appending."""
         disk = self._world.disk
         names = []
         for name in disk.list(self._folder):
             if name.endswith(".wal"):
                 names.append(name)
-            elif name.endswith(".tmp"):  # a segment whose making was cut short: nothing is in it
+            elif name.endswith(".tmp"):  # an incomplete segment without records
                 disk.remove(posixpath.join(self._folder, name))
         if not names:
             await self._rotate(0)
@@ -369,17 +369,17 @@ class Storage:
             file.close()
 
     async def _resume(self, tail: Tail) -> None:
-        """Open the last segment for appending; zeros take the place of a torn record, durably.
+        """Open the last segment for appending, and durably zero a torn record.
 
-        A killed process leaves a record in the page cache that was never synced. It has just been read and
-        will be acted on, so it is made durable first. It is written anew for that: if its sync has failed the
-        system believes that nothing is left to be written.
+        A killed process may leave an unsynced record in the page cache. Recovery has just read it and will
+        act on it, so it must be made durable first. It is rewritten before the fsync because the kernel marks
+        pages clean after a failed fsync.
         """
         path = posixpath.join(self._folder, tail.name)
         self._file = self._world.disk.open(path)
         self._header, self._position = tail.header, tail.position
         self._zeroed_to = tail.position.offset
-        if tail.record:  # not read a second time: that might be wrong, and what is right would be lost
+        if tail.record:  # use the verified bytes; a second read could return bad data
             self._file.write_at(tail.position.offset - len(tail.record), tail.record)
         if tail.torn is None:
             await self._file.sync()
@@ -389,20 +389,20 @@ class Storage:
     async def _cut(self, file: DiskFile, path: str, torn: Torn) -> None:
         size = torn.end - torn.offset
         self._world.probe.log(
-            "warn", "cut a torn record from the WAL; it was never acknowledged",
+            "warn", "truncated a torn record from the WAL; it was never acknowledged",
             path=path, offset=torn.offset, bytes=size,
         )  # fmt: skip
         remains = file.read_at(torn.offset, size)
         file.write_at(torn.offset, bytes(size))
         try:
             await file.sync()
-        except OSError:  # the next start may be shown zeros that are not there: it has to cut again
+        except OSError:  # the zeros may not be durable, so make the next start truncate again
             file.write_at(torn.offset, remains)
             raise
 
 
 def _make_folder(world: World, folder: str) -> None:
-    """Make a folder and every name on the way to it durable."""
+    """Create a directory and its missing parents durably."""
     disk = world.disk
     missing: list[str] = []
     path = folder
@@ -415,7 +415,7 @@ def _make_folder(world: World, folder: str) -> None:
 
 
 def failure(action: str, path: str, problem: OSError) -> StorageFailed:
-    """What failed; ``net.startup.recovery_hints`` says what to do."""
+    """Wrap an ``OSError`` in ``StorageFailed``. ``net.startup.recovery_hints`` adds the advice."""
     reason = "no space left on the disk" if problem.errno == errno.ENOSPC else problem.strerror or problem
     where = f" ({problem.filename})" if problem.filename and problem.filename != path else ""
     return StorageFailed(f"cannot {action} {path}: {reason}{where}", problem.errno or 0)

@@ -1,1 +1,1 @@
-"""What a member tells about itself: logs, metrics, traces."""
+"""A member's logs, metrics and traces."""

@@ -1,10 +1,10 @@
-"""What a member's core did within the last minutes, kept in memory for whoever asks why.
+"""An in-memory flight recorder of the most recent steps of a member's Raft core.
 
-Everything that changes something is kept: a quiet cluster has minutes of it, under load each half second
-begins whole and then has gaps, in which only changes of role and term are kept. A step with the
-sequence 0 stands where a recording begins or a gap ends: its effects say what was true there. Of heartbeats
-the last few are kept. Large values are shortened, so that the recording is bounded; it cannot be replayed
-through the core.
+Every step that changes state is recorded, which covers minutes in a quiet cluster. Under load, each 0.5 s
+period is recorded until its budget is spent; after that only role and term changes are kept. A step with
+sequence 0 marks the start of the recording or the end of a gap, and its effects summarize the state there.
+Only the last few heartbeats are kept. Large values are truncated to bound memory, so the recording cannot be
+replayed through the core.
 """
 
 from __future__ import annotations
@@ -46,30 +46,30 @@ from .trace_writer import observed
 __all__ = ["FlightRecorder", "is_beat"]
 
 STEPS_MAX: Final = 3000
-#: Entries in them, each of some hundred bytes at most.
+#: Maximum number of log entries in the recorded steps; each is at most a few hundred bytes.
 ENTRIES_MAX: Final = 20_000
 BEATS_MAX: Final = 60
-#: Steps and entries that are kept within ``PERIOD_TICKS`` whatever happens.
+#: Number of steps and entries recorded per ``PERIOD_TICKS``.
 BUDGET: Final = 100
 PERIOD_TICKS: Final = 5
 DATA_BYTES_MAX: Final = 200
 SHOWN_BYTES: Final = 32
 _LAST_ENTRIES: Final = 8
-#: Events that matter without effects: a message has arrived, or what waited for the disk may leave.
+#: Events recorded even without effects: a received message or a completed fsync.
 _TELL_ANYWAY: Final = (Receive, Persisted)
 _BEATS: Final = frozenset((HeartbeatRequest, HeartbeatReply))
-_CARRIERS: Final = frozenset((AppendRequest, ProposeRequest))  # the messages with data in them
+_CARRIERS: Final = frozenset((AppendRequest, ProposeRequest))  # message types that carry entries
 
 
 class FlightRecorder:
-    """Records one member. Use ``world`` instead of the world given."""
+    """Records one member. The member must use ``world`` instead of the original world."""
 
     def __init__(self, world: World) -> None:
         self._clock = world.clock
         self.world = replace(world, probe=observed(world.probe, self._step))
-        #: Grows with every step that is kept, heartbeats aside.
+        #: Number of steps recorded so far, excluding heartbeats.
         self.count = 0
-        self._story: deque[tuple[int, Step]] = deque()  # each with its cost
+        self._story: deque[tuple[int, Step]] = deque()  # (cost, step)
         self._beats: deque[tuple[int, int, Event, Effects]] = deque(maxlen=BEATS_MAX)
         self._cost = 0
         self._left = BUDGET
@@ -78,7 +78,7 @@ class FlightRecorder:
         self._before: RaftState | None = None
 
     def steps(self) -> list[Step]:
-        """What is kept, oldest first."""
+        """Return the recorded steps, oldest first."""
         beats = (Step(node, 1, time_ns, event, effects, b"") for time_ns, node, event, effects in self._beats)
         return sorted([*(step for _, step in self._story), *beats], key=lambda step: step.time_ns)
 
@@ -97,7 +97,7 @@ class FlightRecorder:
         self._before = state
 
     def _look(self, event: Event, effects: Effects, state: RaftState) -> None:
-        """Keep a step, or not."""
+        """Record a step if the budget allows it."""
         if is_beat(event, effects):
             self._beats.append((int(self._clock.wall() * 1e9), state.config.node_id, event, effects))
             return
@@ -110,7 +110,7 @@ class FlightRecorder:
         self._keep(self._made(event, effects, state, self.count + 1), cost)
 
     def _end_gap(self, state: RaftState) -> None:
-        """Say what is true now, if something was left out before."""
+        """Record a state summary if steps were skipped."""
         if self._gap:
             self._gap = False
             self._keep(self._made(Tick(), _truth(state), state, 0), _LAST_ENTRIES)
@@ -128,7 +128,7 @@ class FlightRecorder:
 
 
 def is_beat(event: Event, effects: Effects) -> bool:
-    """Nothing but signs of life came and went."""
+    """Return whether the step involves nothing but ticks and heartbeats."""
     if type(event) is Receive:
         if type(event.message) not in _BEATS:
             return False
@@ -140,7 +140,7 @@ def is_beat(event: Event, effects: Effects) -> bool:
 
 
 def _truth(state: RaftState) -> Effects:
-    """What is true of a state, said as if it had just become so."""
+    """Summarize a state as the effects that would have produced it."""
     log = state.log
     base = max(log.base_index, log.last_index - _LAST_ENTRIES)
     return Effects(
@@ -169,7 +169,7 @@ def _carries(messages: tuple[Message, ...]) -> bool:
 
 
 def _ends(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """The first and the last: which entries they are is all that is told of them."""
+    """Return the first and last entry, which identify the range."""
     return entries[:: max(1, len(entries) - 1)]
 
 
@@ -182,7 +182,7 @@ def _short_event(event: Event) -> Event:
 
 
 def _short_message(message: Message) -> Message:
-    """Sender and receiver shorten alike, so the two are still known to be one."""
+    """Truncate a message deterministically, so that sender and receiver records still match."""
     if type(message) not in _CARRIERS:
         return message
     if isinstance(message, AppendRequest):
@@ -202,7 +202,7 @@ def _short_entries(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
 
 
 def _short_data(data: bytes) -> bytes:
-    """A large put with the beginning of its key and value; of anything else large its beginning."""
+    """Truncate a large command: keep a prefix of a put's key and value, or else only the header."""
     if len(data) <= DATA_BYTES_MAX:
         return data
     head, body = data[: COMMAND_HEADER.size], data[COMMAND_HEADER.size :]

@@ -1,8 +1,7 @@
-"""Latencies as an HDR histogram: every one counts, none is kept, and percentiles up to p99.99 mean something.
+"""Record latencies in an HDR histogram, which gives accurate percentiles up to p99.99 in fixed memory.
 
-Whole microseconds, three significant digits, up to a minute; what takes longer counts as a minute. The files
-are those of the HdrHistogram libraries, for the plotters that read them: ``.hgrm``, one distribution in
-milliseconds, and ``.hlog``, a log of several with tags.
+Values have microsecond resolution and 3 significant digits, and are capped at 60 s. The output files use the
+HdrHistogram formats: ``.hgrm`` (one distribution in milliseconds) and ``.hlog`` (several tagged histograms).
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _MICROSECONDS: Final = 1e6
 
 
 class Latencies:
-    """What some calls took. Times go in and come out in seconds; 0.0 as long as there are none."""
+    """A latency histogram. All times are in seconds; statistics are 0.0 while it is empty."""
 
     def __init__(self) -> None:
         self._histogram = HdrHistogram(1, _MOST, 3)
@@ -31,11 +30,11 @@ class Latencies:
         return int(self._histogram.total_count)
 
     def record(self, seconds: float) -> None:
-        """Count one call."""
+        """Record one latency."""
         self._histogram.record_value(min(max(1, round(seconds * _MICROSECONDS)), _MOST))
 
     def at(self, percentile: float) -> float:
-        """So many per cent took no longer than this."""
+        """Return the latency at a percentile (0 to 100)."""
         return float(self._histogram.get_value_at_percentile(percentile)) / _MICROSECONDS
 
     @property
@@ -48,31 +47,31 @@ class Latencies:
         return float(self._histogram.get_stddev()) / _MICROSECONDS
 
     def add(self, other: Latencies) -> None:
-        """Count all that another one has counted."""
+        """Merge another histogram into this one."""
         self._histogram.add(other._histogram)
 
     def encode(self) -> bytes:
-        """In the libraries' own compressed form, as text; for ``decode`` in another process."""
+        """Serialize to HdrHistogram's compressed text form."""
         return bytes(self._histogram.encode())
 
     @classmethod
     def decode(cls, data: bytes) -> Latencies:
-        """What ``encode`` was called on."""
+        """Deserialize the result of ``encode``."""
         found = cls()
         found._histogram.decode_and_add(data)
         return found
 
     def distribution(self) -> bytes:
-        """A ``.hgrm`` file, in milliseconds."""
+        """Return the content of a ``.hgrm`` file, in milliseconds."""
         written = io.BytesIO()
         self._histogram.output_percentile_distribution(written, 1000.0)
-        # The library leaves the deviation as it is: findings/hdrhistogram-stddev-unscaled.sh
+        # The library does not scale the standard deviation: findings/hdrhistogram-stddev-unscaled.sh
         right = f"StdDeviation   = {self.deviation * 1000:12.3f}]".encode()
         return re.sub(rb"StdDeviation   = +[\d.]+\]", right, written.getvalue())
 
 
 def merged(several: Iterable[Latencies]) -> Latencies:
-    """All that they have counted."""
+    """Return a new histogram that combines the given ones."""
     whole = Latencies()
     for one in several:
         whole.add(one)
@@ -80,17 +79,17 @@ def merged(several: Iterable[Latencies]) -> Latencies:
 
 
 def latency_log(started: float, seconds: float, by_tag: Mapping[str, Latencies]) -> str:
-    """A ``.hlog`` file with one interval for each tag.
+    """Return the content of a ``.hlog`` file with one interval per tag.
 
     Args:
-        started: Unix time.
-        seconds: How long was measured.
-        by_tag: Commas and spaces are not allowed in tags.
+        started: Start of the measurement in Unix time.
+        seconds: Duration of the measurement.
+        by_tag: Histograms by tag. Tags must not contain commas or spaces.
     """
     lines = [
         "#[Histogram log format version 1.3]",
         f"#[StartTime: {started:.3f} (seconds since epoch)]",
-        f"#[BaseTime: {started:.3f} (seconds since epoch)]",  # what the timestamps below count from
+        f"#[BaseTime: {started:.3f} (seconds since epoch)]",  # origin of the timestamps below
         '"StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram"',
     ]
     for tag, one in by_tag.items():

@@ -1,4 +1,4 @@
-"""Latencies by percentile as a picture: further right is rarer, higher is slower, both by factors of ten."""
+"""Plot latency by percentile as an SVG with logarithmic axes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _STYLE = (
 
 
 def latency_plot(by_name: Mapping[str, Latencies], title: str = "Latency by percentile") -> str:
-    """An SVG of the distributions; those without a single call are left out."""
+    """Return an SVG of the distributions, omitting empty ones."""
     shown = {name: one for name, one in by_name.items() if len(one)}
     values = [one.at(percent) * 1000 for one in shown.values() for percent in (1.0, 99.99)] or [1.0]
     low, high = math.floor(math.log10(min(values))), math.ceil(math.log10(max(values)))

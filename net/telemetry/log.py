@@ -1,9 +1,8 @@
-"""Structured logs: one JSON object a line, shaped like the lines etcd's zap logger writes.
+"""Structured logging with one JSON object per line, in the format of etcd's zap logger.
 
-``level``, ``ts``, ``caller`` (module and line) and ``msg`` first, then the caller's fields in the order
-given. Bytes are shown as text where they are text and as hexadecimal otherwise; an exception is shown as
-``Type: message``. The logger never raises because of a value it cannot encode and never changes what the
-program does.
+Each line starts with ``level``, ``ts``, ``caller`` (module and line) and ``msg``, followed by the caller's
+fields in order. Bytes are shown as text if printable and as hexadecimal otherwise; exceptions as ``Type:
+message``. The logger never raises on a value it cannot encode and never affects behavior.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import msgspec
 
 __all__ = ["LEVELS", "JsonLog"]
 
-#: Severity of each level; etcd's ``--log-level`` accepts the same words (and panic, which we never use).
+#: Severity by level name, as in etcd's ``--log-level``. Tercet never logs at panic level.
 LEVELS = {"debug": 0, "info": 1, "warn": 2, "error": 3, "dpanic": 4, "panic": 5, "fatal": 6}
 _OWN = ("level", "ts", "caller", "msg")
 
@@ -24,13 +23,13 @@ class JsonLog:
     """Format and filter log lines.
 
     Args:
-        write: takes one finished line, newline included.
-        wall: Unix time in seconds, from the member's own clock.
-        level: the lowest level that is written; one of ``LEVELS``.
-        console: lines for people: time, level, message and fields, with tabs between them.
+        write: Receives each line, including the newline.
+        wall: Returns the member's Unix time in seconds.
+        level: Minimum level to write; one of ``LEVELS``.
+        console: Write human-readable, tab-separated lines instead of JSON.
 
     Raises:
-        ValueError: the level is unknown.
+        ValueError: The level is unknown.
     """
 
     __slots__ = ("_console", "_lowest", "_wall", "_write")
@@ -51,18 +50,18 @@ class JsonLog:
         self._lowest = LEVELS[level]
 
     def set_level(self, level: str) -> None:
-        """Write from this level on; one of ``LEVELS``."""
+        """Set the minimum level; one of ``LEVELS``."""
         self._lowest = LEVELS[level]
 
     def enabled(self, level: str) -> bool:
-        """Tell whether lines of this level are written: to spare the work of making one."""
+        """Return whether this level is written, so that callers can skip building a line."""
         return LEVELS.get(level, LEVELS["error"]) >= self._lowest
 
     def log(self, level: str, message: str, fields: dict[str, object], caller: str = "") -> None:
-        """Write one line, or nothing when the level is below the threshold.
+        """Write one line unless its level is below the threshold.
 
         Args:
-            caller: where in the program this is said, ``module:line``; "": not told.
+            caller: The source location as ``module:line``, or "" to omit it.
         """
         if not self.enabled(level):
             return
@@ -79,7 +78,7 @@ class JsonLog:
 
 
 def _readable(value: object) -> object:
-    """Turn any value into one that JSON can show."""
+    """Convert any value to a JSON-serializable one."""
     match value:
         case None | bool() | int() | float() | str():
             return value
@@ -97,6 +96,6 @@ def _readable(value: object) -> object:
 
 
 def _timestamp(unix_seconds: float) -> str:
-    """``2026-01-31T12:34:56.789Z``, as etcd 3.4 and later write it."""
+    """Format a time like etcd 3.4 and later: ``2026-01-31T12:34:56.789Z``."""
     moment = datetime.fromtimestamp(unix_seconds, UTC)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"

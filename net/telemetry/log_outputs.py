@@ -1,7 +1,7 @@
-"""Where a process's log goes: ``--log-outputs`` names standard error, standard output, or files.
+"""Open the ``--log-outputs`` targets: stderr, stdout or files.
 
-A file is opened once, for appending, and lines are written whole; a full disk or a closed terminal must not
-stop a member, so what cannot be written is lost. With a rotation the file is put aside when it has grown.
+Files are opened once in append mode, optionally with rotation, and lines are written whole. A full disk or a
+closed terminal must not stop a member, so lines that cannot be written are dropped.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ _STANDARD = {"default": 2, "stderr": 2, "stdout": 1, "systemd/journal": 2}
 
 
 def open_outputs(outputs: Sequence[str], rotation: Rotation | None = None) -> Callable[[str], None]:
-    """A function that writes one line, newline included, to every output.
+    """Return a function that writes one line, including its newline, to every output.
 
     Args:
-        rotation: of files; None: they grow for ever.
+        rotation: Rotation settings for files; None disables rotation.
 
     Raises:
-        OSError: a file cannot be opened; the text says which and why.
+        OSError: A file cannot be opened.
     """
     writers: dict[int | str, Callable[[bytes], object]] = {}
     for output in outputs or ("default",):

@@ -1,8 +1,8 @@
-"""A log file that is put aside when it has grown: ``--enable-log-rotation``.
+"""Size-based log rotation for ``--enable-log-rotation``.
 
-What is put aside keeps its name with the time in it (``etcd-2026-01-31T12-34-56.789.log``), in the same
-folder; those that are too many or too old go, and with ``compress`` each becomes a ``.gz``. The file in use
-has always the name that was asked for. A disk that refuses must not stop a member: then it just grows on.
+A rotated file stays in the same directory with a timestamp in its name (``etcd-2026-01-31T12-34-56.789.log``)
+and is gzipped if ``compress`` is set. Backups beyond the count or age limit are deleted. The active file
+always has the configured name. If rotation fails, the file keeps growing and the member keeps running.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ _STAMP: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}")
 
 
 class Rotation(msgspec.Struct, frozen=True):
-    """When a file is put aside, and what becomes of it."""
+    """Log rotation settings."""
 
     maxsize: int = 100  # MiB; 0: 100
-    maxage: int = 0  # days that files put aside are kept; 0: for ever
-    maxbackups: int = 0  # how many are kept; 0: all
-    localtime: bool = False  # their names have the local time
+    maxage: int = 0  # days to keep backups; 0: no limit
+    maxbackups: int = 0  # number of backups to keep; 0: all
+    localtime: bool = False  # use local time in backup names
     compress: bool = False
 
 
 def read_rotation(text: str) -> Rotation:
-    """Read the flag's JSON; "" is the default. ``ValueError`` in etcd's words."""
+    """Parse the flag's JSON; "" gives the defaults. Raises ``ValueError`` with etcd's message."""
     if not text:
         return Rotation()
     try:
@@ -46,14 +46,14 @@ def read_rotation(text: str) -> Rotation:
 
 
 class RotatingFile:
-    """One file; ``write`` appends whole lines. Closed when nobody has it any more.
+    """A log file with rotation. It is closed when garbage collected.
 
     Args:
-        rotation: None: the file grows for ever.
-        now: the time, for names and ages.
+        rotation: None disables rotation.
+        now: Returns the current time, for backup names and ages.
 
     Raises:
-        OSError: the file cannot be opened.
+        OSError: The file cannot be opened.
     """
 
     def __init__(self, path: str, rotation: Rotation | None, now: Callable[[], datetime]) -> None:
@@ -65,7 +65,7 @@ class RotatingFile:
         self._open()
 
     def write(self, data: bytes) -> None:
-        """Append ``data``, to a new file when the present one would grow beyond its size."""
+        """Append ``data``, rotating first if it would exceed the size limit."""
         if self._size and self._size + len(data) > self._limit:
             with contextlib.suppress(OSError):
                 self._put_aside()
@@ -99,7 +99,7 @@ class RotatingFile:
         self._tidy(now)
 
     def _tidy(self, now: datetime) -> None:
-        """Remove what is too old, or one too many."""
+        """Delete backups that exceed the age or count limit."""
         folder, name = os.path.split(self._path)
         stem, extension = os.path.splitext(name)
         shape = re.compile(re.escape(f"{stem}-") + _STAMP.pattern + re.escape(extension) + r"(\.gz)?")
@@ -114,7 +114,7 @@ class RotatingFile:
 
 
 def _compress(path: str) -> None:
-    import gzip  # only here: a command line, which logs too, has to start quickly
+    import gzip  # lazy, to keep CLI startup fast
     import shutil
 
     with open(path, "rb") as source, gzip.open(f"{path}.gz", "wb") as target:

@@ -1,9 +1,8 @@
-"""The metrics that are known by name: etcd's names, so that etcd's dashboards and alerts work here.
+"""Definitions of the known metrics. They use etcd's names, so that etcd's dashboards and alerts work.
 
-A counter only grows, a gauge is a present value (etcd publishes some totals as gauges; so do we), a
-histogram counts samples by bucket. Help texts are our own. Those that etcd shows from its start on, with
-zeros, are shown so here (``ALWAYS``): a dashboard must tell "nothing happened" from "not measured". Names of
-etcd that are missing have nothing here that they could tell of (docs/operations.md).
+Some totals are gauges because they are gauges in etcd. The help texts are Tercet's own. Metrics that etcd
+exports as zero from startup are exported that way here too (``ALWAYS``), so that dashboards can distinguish
+"nothing happened" from "not measured". etcd metrics without a counterpart are omitted (docs/operations.md).
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ import msgspec
 
 __all__ = ["ALWAYS", "DEFINITIONS", "SECONDS", "TTL_SECONDS", "Definition"]
 
-#: 1 ms doubling to 8 s: the buckets of etcd's disk histograms.
+#: Exponential buckets from 1 ms to 8 s, as in etcd's disk histograms.
 SECONDS = tuple(0.001 * 2**power for power in range(14))
 _ROUND_TRIP = tuple(0.0001 * 2**power for power in range(16))
 _HASH_SECONDS = tuple(0.01 * 2**power for power in range(15))
 _SNAPSHOT_SECONDS = tuple(0.01 * 2**power for power in range(17))
 _DEFRAG_SECONDS = tuple(0.1 * 2**power for power in range(13))
 _SAVE_SECONDS = tuple(0.1 * 2**power for power in range(10))
-#: 1 s doubling: the buckets of lease TTLs.
+#: Exponential buckets from 1 s, for lease TTLs.
 TTL_SECONDS = tuple(float(2**power) for power in range(24))
 _PROXY_SECONDS = tuple(0.0005 * 2**power for power in range(13))
 _PAUSE_MS = tuple(float(2**power) for power in range(13))
@@ -30,7 +29,7 @@ _COMPACTION_MS = tuple(100.0 * 2**power for power in range(14))
 
 
 class Definition(msgspec.Struct, frozen=True):
-    """What is known of a metric before its first sample."""
+    """The type, help text and buckets of a metric."""
 
     kind: Literal["counter", "gauge", "histogram"]
     help: str
@@ -51,76 +50,76 @@ def _histogram(text: str, buckets: tuple[float, ...] = SECONDS) -> Definition:
 
 DEFINITIONS: Mapping[str, Definition] = {
     "etcd_server_has_leader": _gauge("1 while this member knows a leader, 0 otherwise."),
-    "etcd_server_is_leader": _gauge("1 while this member leads, 0 otherwise."),
+    "etcd_server_is_leader": _gauge("1 if this member is the leader, 0 otherwise."),
     "etcd_server_is_learner": _gauge("1 while this member is a learner, 0 otherwise."),
     "etcd_server_id": _gauge("Always 1; the label server_id is the member id in hexadecimal."),
     "etcd_server_version": _gauge("Always 1; the label server_version is the version reported to clients."),
-    "etcd_server_leader_changes_seen_total": _counter("Changes of leader that this member has seen."),
+    "etcd_server_leader_changes_seen_total": _counter("Leader changes seen by this member."),
     "etcd_server_proposals_committed_total": _gauge("Index of the last committed log entry."),
     "etcd_server_proposals_applied_total": _gauge("Index of the last applied log entry."),
-    "etcd_server_proposals_pending": _gauge("Proposals of this member that have no answer yet."),
+    "etcd_server_proposals_pending": _gauge("Pending proposals of this member."),
     "etcd_server_proposals_failed_total": _counter("Proposals of this member that failed or timed out."),
     "etcd_server_slow_apply_total": _counter("Batches of entries that took too long to apply."),
-    "etcd_server_slow_read_indexes_total": _counter("Read rounds that were not confirmed in time."),
-    "etcd_server_read_indexes_failed_total": _counter("Read rounds that failed."),
+    "etcd_server_slow_read_indexes_total": _counter("ReadIndex requests that timed out."),
+    "etcd_server_read_indexes_failed_total": _counter("ReadIndex requests that failed."),
     "etcd_server_heartbeat_send_failures_total": _counter("Heartbeats the leader could not send in time."),
-    "etcd_server_health_success": _counter("Health checks that went well."),
+    "etcd_server_health_success": _counter("Successful health checks."),
     "etcd_server_health_failures": _counter("Health checks that failed."),
-    "etcd_server_learner_promote_successes": _counter("Learners promoted while this member led."),
-    "etcd_server_learner_promote_failures": _counter("Learners that were not promoted, by reason."),
+    "etcd_server_learner_promote_successes": _counter("Successful learner promotions as leader."),
+    "etcd_server_learner_promote_failures": _counter("Failed learner promotions, by reason."),
     "etcd_network_snapshot_send_success": _counter("Snapshots sent, by receiver."),
     "etcd_network_snapshot_send_failures": _counter("Snapshots that could not be sent, by receiver."),
     "etcd_network_snapshot_send_total_duration_seconds": _histogram(
-        "Time of sending a snapshot, by receiver.", _SAVE_SECONDS
+        "Snapshot send duration, by receiver.", _SAVE_SECONDS
     ),
     "etcd_network_snapshot_receive_success": _counter("Snapshots received, by sender."),
-    "etcd_network_snapshot_receive_failures": _counter("Snapshots cut off while received, by sender."),
-    "etcd_network_active_peers": _gauge("1 for each member that is connected, by member."),
-    "etcd_server_snapshot_apply_in_progress_total": _gauge("1 while a snapshot is taken over, 0 otherwise."),
-    "etcd_proxy_requests_total": _counter("Requests to a proxy of API 2, by method."),
-    "etcd_proxy_handled_total": _counter("Those that a member has answered, by status."),
-    "etcd_proxy_dropped_total": _counter("Those that were not answered, at one member or at all, by reason."),
-    "etcd_proxy_handling_duration_seconds": _histogram("Time of the answer's head.", _PROXY_SECONDS),
-    "etcd_disk_backend_defrag_duration_seconds": _histogram("Time of a defragmentation.", _DEFRAG_SECONDS),
-    "etcd_disk_backend_snapshot_duration_seconds": _histogram("Time of a snapshot.", _SNAPSHOT_SECONDS),
-    "etcd_disk_defrag_inflight": _gauge("1 while the backend is defragmented, 0 otherwise."),
+    "etcd_network_snapshot_receive_failures": _counter("Failed snapshot receives, by sender."),
+    "etcd_network_active_peers": _gauge("1 for each connected peer."),
+    "etcd_server_snapshot_apply_in_progress_total": _gauge("1 while a snapshot is being installed."),
+    "etcd_proxy_requests_total": _counter("Requests to the v2 proxy, by method."),
+    "etcd_proxy_handled_total": _counter("Proxied requests that got a response, by status."),
+    "etcd_proxy_dropped_total": _counter("Proxied requests dropped by one or all members, by reason."),
+    "etcd_proxy_handling_duration_seconds": _histogram("Time until response headers.", _PROXY_SECONDS),
+    "etcd_disk_backend_defrag_duration_seconds": _histogram("Defragmentation duration.", _DEFRAG_SECONDS),
+    "etcd_disk_backend_snapshot_duration_seconds": _histogram("Snapshot duration.", _SNAPSHOT_SECONDS),
+    "etcd_disk_defrag_inflight": _gauge("1 while the backend is being defragmented."),
     "etcd_mvcc_db_open_read_transactions": _gauge("Open read transactions of the backend."),
     "etcd_mvcc_hash_duration_seconds": _histogram("Time to hash the whole store.", _HASH_SECONDS),
     "etcd_mvcc_hash_rev_duration_seconds": _histogram("Time to hash up to a revision.", _HASH_SECONDS),
     "etcd_snap_db_fsync_duration_seconds": _histogram("Time to make a snapshot durable."),
     "etcd_snap_db_save_total_duration_seconds": _histogram("Time to save a snapshot.", _SAVE_SECONDS),
-    "etcd_debugging_auth_revision": _gauge("The revision of users, roles and their rights."),
+    "etcd_debugging_auth_revision": _gauge("Current revision of the auth store."),
     "etcd_debugging_lease_ttl_total": _histogram("Leases granted, by their TTL in seconds.", TTL_SECONDS),
     "etcd_debugging_mvcc_db_compaction_keys_total": _counter("Revisions removed by compactions."),
     "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds": _histogram(
-        "Longest stall of one step of a compaction.", _PAUSE_MS
+        "Pause caused by one compaction step.", _PAUSE_MS
     ),
     "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds": _histogram(
-        "Time of a whole compaction.", _COMPACTION_MS
+        "Total duration of a compaction.", _COMPACTION_MS
     ),
-    "etcd_debugging_mvcc_pending_events_total": _gauge("Watch events that wait to be sent."),
-    "etcd_debugging_server_lease_expired_total": _counter("Leases that expired while this member led."),
-    "etcd_network_disconnected_peers_total": _counter("Connections to members that were lost, by member."),
-    "etcd_server_healthcheck": _gauge("1 when a check went well the last time, 0 when not, by question."),
-    "etcd_server_healthchecks_total": _counter("Checks of health by question, name and result."),
+    "etcd_debugging_mvcc_pending_events_total": _gauge("Watch events waiting to be sent."),
+    "etcd_debugging_server_lease_expired_total": _counter("Leases expired by this member as leader."),
+    "etcd_network_disconnected_peers_total": _counter("Lost peer connections, by peer."),
+    "etcd_server_healthcheck": _gauge("Result of the last health check (1: passed), by type and name."),
+    "etcd_server_healthchecks_total": _counter("Health checks by type, name and status."),
     "etcd_server_go_version": _gauge("Always 1; the label server_go_version is the runtime's version."),
     "go_info": _gauge("Always 1; the label version is the runtime's version."),
-    "go_goroutines": _gauge("Tasks that exist."),
+    "go_goroutines": _gauge("Number of Trio tasks."),
     "go_threads": _gauge("Threads of the process."),
-    "go_memstats_alloc_bytes": _gauge("Private memory that is resident, in bytes."),
-    "go_memstats_heap_alloc_bytes": _gauge("Private memory that is resident, in bytes."),
-    "go_memstats_heap_inuse_bytes": _gauge("Private memory that is resident, in bytes."),
-    "go_memstats_heap_objects": _gauge("Blocks that the interpreter's allocator has given out."),
-    "go_memstats_heap_sys_bytes": _gauge("Private memory that the system has promised, in bytes."),
-    "go_memstats_sys_bytes": _gauge("Private memory that the system has promised, in bytes."),
+    "go_memstats_alloc_bytes": _gauge("Resident private memory in bytes."),
+    "go_memstats_heap_alloc_bytes": _gauge("Resident private memory in bytes."),
+    "go_memstats_heap_inuse_bytes": _gauge("Resident private memory in bytes."),
+    "go_memstats_heap_objects": _gauge("Blocks allocated by the Python allocator."),
+    "go_memstats_heap_sys_bytes": _gauge("Virtual private memory in bytes."),
+    "go_memstats_sys_bytes": _gauge("Virtual private memory in bytes."),
     "go_memstats_stack_inuse_bytes": _gauge("Stack of the main thread, in bytes."),
     "go_memstats_stack_sys_bytes": _gauge("Stack of the main thread, in bytes."),
-    "process_virtual_memory_max_bytes": _gauge("How much address space the process may have."),
-    "promhttp_metric_handler_requests_in_flight": _gauge("Scrapes under way, this one included."),
+    "process_virtual_memory_max_bytes": _gauge("Address space limit of the process in bytes."),
+    "promhttp_metric_handler_requests_in_flight": _gauge("Scrapes in flight, including this one."),
     "promhttp_metric_handler_requests_total": _counter("Scrapes by HTTP status."),
-    "os_fd_limit": _gauge("How many files this process may have open."),
-    "os_fd_used": _gauge("How many files this process has open."),
-    "etcd_server_client_requests_total": _counter("Requests of clients by type and API version."),
+    "os_fd_limit": _gauge("File descriptor limit."),
+    "os_fd_used": _gauge("Open file descriptors."),
+    "etcd_server_client_requests_total": _counter("Client requests by type and API version."),
     "etcd_disk_wal_fsync_duration_seconds": _histogram("Time to make one WAL record durable."),
     "etcd_disk_wal_write_bytes_total": _gauge("Bytes of records written to the WAL."),
     "etcd_disk_backend_commit_duration_seconds": _histogram("Time to commit applied state to the backend."),
@@ -129,8 +128,8 @@ DEFINITIONS: Mapping[str, Definition] = {
     "etcd_network_peer_received_bytes_total": _counter("Bytes received, by peer."),
     "etcd_network_peer_sent_bytes_total": _counter("Bytes sent, by peer."),
     "etcd_network_peer_sent_failures_total": _counter("Messages that could not be sent, by peer."),
-    "etcd_network_peer_round_trip_time_seconds": _histogram("Round trips, by peer.", _ROUND_TRIP),
-    "etcd_debugging_mvcc_keys_total": _gauge("Keys that exist now."),
+    "etcd_network_peer_round_trip_time_seconds": _histogram("Round-trip time, by peer.", _ROUND_TRIP),
+    "etcd_debugging_mvcc_keys_total": _gauge("Current number of keys."),
     "etcd_debugging_mvcc_current_revision": _gauge("The store's revision."),
     "etcd_debugging_mvcc_compact_revision": _gauge("The revision of the last compaction."),
     **{
@@ -140,52 +139,52 @@ DEFINITIONS: Mapping[str, Definition] = {
             ("put", "Puts"),
             ("delete", "Deletions"),
             ("range", "Ranges"),
-            ("txn", "Pieces of work of several operations"),
+            ("txn", "Multi-operation transactions"),
         )
     },
     **{
-        name: _gauge("Bytes that the store's records take, in whole pages.")
+        name: _gauge("Size of the store's records in bytes, rounded to pages.")
         for name in (
             "etcd_mvcc_db_total_size_in_bytes",
             "etcd_mvcc_db_total_size_in_use_in_bytes",
             "etcd_debugging_mvcc_db_total_size_in_bytes",
         )
     },
-    "etcd_server_quota_backend_bytes": _gauge("The size beyond which a store should not grow."),
+    "etcd_server_quota_backend_bytes": _gauge("Backend quota in bytes."),
     "etcd_debugging_mvcc_watch_stream_total": _gauge("Open watch streams."),
     "etcd_debugging_mvcc_watcher_total": _gauge("Open watches."),
     "etcd_debugging_mvcc_slow_watcher_total": _gauge("Watches that are behind the store."),
     "etcd_debugging_mvcc_events_total": _counter("Watch events sent by this member."),
     "etcd_debugging_lease_granted_total": _counter("Leases granted."),
     "etcd_debugging_lease_revoked_total": _counter("Leases revoked or expired."),
-    "etcd_debugging_lease_renewed_total": _counter("Keep-alives that the leader has answered."),
-    "etcd_debugging_store_reads_total": _counter("Reads of API 2's store by this member's clients."),
-    "etcd_debugging_store_writes_total": _counter("Writes to API 2's store, whoever asked for them."),
-    "etcd_debugging_store_expires_total": _counter("Keys of API 2 whose time was over."),
-    "etcd_debugging_store_watch_requests_total": _counter("Watches of API 2 that were asked for."),
-    "etcd_debugging_store_watchers": _gauge("Clients of API 2 that wait for events."),
-    "etcd_http_received_total": _counter("Requests for /v2/keys that could be understood, by method."),
-    "grpc_server_started_total": _counter("Calls begun on the server."),
-    "grpc_server_msg_received_total": _counter("Messages received by the server's calls."),
-    "grpc_server_msg_sent_total": _counter("Messages sent by the server's calls."),
-    "grpc_server_handled_total": _counter("Calls ended on the server, by status code."),
-    "tercet_alarm_raised": _gauge("1 while this member's alarm of that name is on."),
+    "etcd_debugging_lease_renewed_total": _counter("Lease renewals handled by the leader."),
+    "etcd_debugging_store_reads_total": _counter("v2 store reads by this member's clients."),
+    "etcd_debugging_store_writes_total": _counter("v2 store writes from all members."),
+    "etcd_debugging_store_expires_total": _counter("Expired v2 keys."),
+    "etcd_debugging_store_watch_requests_total": _counter("v2 watch requests."),
+    "etcd_debugging_store_watchers": _gauge("Active v2 watchers."),
+    "etcd_http_received_total": _counter("Valid requests to /v2/keys, by method."),
+    "grpc_server_started_total": _counter("RPCs started on the server."),
+    "grpc_server_msg_received_total": _counter("RPC messages received by the server."),
+    "grpc_server_msg_sent_total": _counter("RPC messages sent by the server."),
+    "grpc_server_handled_total": _counter("RPCs completed on the server, by status code."),
+    "tercet_alarm_raised": _gauge("1 while the named alarm is active for this member."),
     "tercet_apply_version": _gauge("The apply version that is active on this member."),
     "tercet_apply_version_supported_min": _gauge("The oldest apply version that this build supports."),
     "tercet_apply_version_supported_max": _gauge("The newest apply version that this build supports."),
     "tercet_data_format_version": _gauge("The format version of the data directory."),
     "tercet_peer_messages_dropped_total": _counter("Messages dropped because the node was behind."),
-    "process_start_time_seconds": _gauge("When the process began, in Unix seconds."),
+    "process_start_time_seconds": _gauge("Process start time in Unix seconds."),
 }
 
-#: They make sense with their labels only.
+#: Metrics that are meaningless without labels.
 _LABELLED = (
     "etcd_server_id", "etcd_server_version", "etcd_server_go_version", "etcd_server_client_requests_total",
     "etcd_server_learner_promote_failures", "etcd_server_healthcheck", "etcd_server_healthchecks_total",
     "etcd_debugging_store_reads_total", "etcd_debugging_store_writes_total",
 )  # fmt: skip
 
-#: Shown with zeros before anything has happened: those without labels whose absence would puzzle.
+#: Unlabeled metrics that are exported as zero before their first sample.
 ALWAYS: frozenset[str] = frozenset(
     name
     for name in DEFINITIONS

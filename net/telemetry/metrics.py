@@ -1,11 +1,11 @@
-"""Metrics: plain Python numbers on the hot path, prometheus text only when somebody scrapes.
+"""Metrics kept as plain Python numbers and rendered as Prometheus text only when scraped.
 
-A counter is one addition in a dictionary, a histogram one bisection; nothing of ``prometheus_client`` runs
-until ``render``. What a member already counts for itself (its term, its commit index) need not be counted
-twice: ``add_source`` registers a function that is asked at each scrape.
+A counter update is one dictionary addition and a histogram sample one bisection; ``prometheus_client`` only
+runs in ``render``. Values that the member already tracks (term, commit index) come from functions registered
+with ``add_source``, which are called on each scrape.
 
-``metric_names.DEFINITIONS`` gives known metrics their help text, kind and buckets, under etcd's names; a
-metric that is not listed there works, too, with default buckets.
+``metric_names.DEFINITIONS`` provides help texts, types and buckets. Unlisted metrics also work, with default
+buckets.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Labels: TypeAlias = tuple[tuple[str, str], ...]
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """One value that a source gives at a scrape."""
+    """One value reported by a source."""
 
     metric: str
     value: float
@@ -37,10 +37,10 @@ class Sample(msgspec.Struct, frozen=True):
 
 
 class HistogramSample(msgspec.Struct, frozen=True):
-    """A whole histogram that a source gives at a scrape."""
+    """A complete histogram reported by a source."""
 
     metric: str
-    counts: tuple[int, ...]  # by bucket of the definition, not cumulative; the last one is beyond all
+    counts: tuple[int, ...]  # per bucket, not cumulative; the last one is +Inf
     total: float  # sum of the values
     labels: Labels = ()
 
@@ -87,7 +87,7 @@ def _key(labels: Mapping[str, str]) -> Labels:
 
 
 class Metrics:
-    """All metrics of one member; ``registry`` is for collectors of the process's own."""
+    """All metrics of one member. Process-level collectors are added to ``registry``."""
 
     def __init__(self) -> None:
         self._counters: dict[str, dict[Labels, float]] = {}
@@ -119,11 +119,11 @@ class Metrics:
         histogram.observe(value)
 
     def add_source(self, source: Source) -> None:
-        """Ask ``source`` for samples at every scrape; its kinds come from ``DEFINITIONS`` (else gauge)."""
+        """Call ``source`` on every scrape. Metric types come from ``DEFINITIONS`` and default to gauge."""
         self._sources.append(source)
 
     def value(self, metric: str, **labels: str) -> float:
-        """The present value of a counter or gauge; 0 when it has never been touched."""
+        """Return the current value of a counter or gauge, or 0 if it was never set."""
         key = _key(labels)
         for table in (self._counters, self._gauges):
             if metric in table and key in table[metric]:
@@ -131,7 +131,7 @@ class Metrics:
         return 0.0
 
     def gather(self) -> MetricsSnapshot:
-        """All values as they are now; quick, and to be called where the numbers change."""
+        """Return a snapshot of all values. This is cheap; call it from the thread that updates them."""
         simple: dict[str, dict[Labels, float]] = {name: dict(series) for name, series in self._gauges.items()}
         simple.update({name: dict(series) for name, series in self._counters.items()})
         histograms = {
@@ -147,11 +147,11 @@ class Metrics:
         return MetricsSnapshot(simple, histograms, frozenset(self._counters))
 
     def render(self, gathered: MetricsSnapshot | None = None) -> bytes:
-        """All metrics in the prometheus text format (``CONTENT_TYPE``).
+        """Render all metrics in the Prometheus text format (``CONTENT_TYPE``).
 
-        The library's writer adds "_total" to every counter's name; those that etcd named otherwise go through
-        it as gauges, and get their kind back here. That takes tens of milliseconds, so with ``gathered`` it
-        may be called in a thread.
+        The library appends "_total" to counter names, so etcd counters without that suffix are rendered as
+        gauges and their type is patched afterwards. Rendering takes tens of milliseconds; if ``gathered`` is
+        given, it may run in a thread.
         """
         registry = CollectorRegistry(auto_describe=False)
         registry.register(gathered or self.gather())
@@ -164,7 +164,7 @@ class Metrics:
 
 
 class MetricsSnapshot(Collector):
-    """The values of one moment."""
+    """A point-in-time copy of all metric values."""
 
     def __init__(
         self,
@@ -177,7 +177,7 @@ class MetricsSnapshot(Collector):
         self._counters = counters
 
     def collect(self) -> Iterator[Metric]:
-        """Give every metric as prometheus_client's families, sorted by name."""
+        """Yield every metric as a prometheus_client family, sorted by name."""
         simple, histograms = self._simple, self._histograms
         for name in sorted(ALWAYS):
             known = DEFINITIONS[name]
@@ -220,7 +220,7 @@ def _histogram_family(name: str, series: Mapping[Labels, _Histogram]) -> Metric:
 
 
 def _label_names(series: Mapping[Labels, object]) -> list[str]:
-    """The names of all labels of a metric, in order."""
+    """Return the sorted label names of a metric."""
     names: dict[str, None] = {}
     for labels in series:
         for name, _ in labels:

@@ -1,9 +1,8 @@
-"""What the process tells of its runtime, under the names that etcd's dashboards read.
+"""Python runtime metrics, exported under the Go names that etcd's dashboards use.
 
-Those names are Go's. Where this runtime has the same thing it is told under them: tasks are goroutines,
-threads are threads, the private memory that is resident is the heap, blocks of the interpreter's allocator
-are its objects, and pauses of the garbage collector are measured as they happen. What has no counterpart is
-left out (docs/operations.md lists it).
+Trio tasks are reported as goroutines, resident private memory as the heap, and allocator blocks as heap
+objects. Threads and GC pauses map directly. Metrics without a counterpart are omitted (see
+docs/operations.md).
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ __all__ = ["GcPauses", "runtime_samples"]
 
 _PAUSES_KEPT: Final = 512
 _QUANTILES: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
-#: Lines of /proc/self/status, in KiB -> the metrics that they stand for.
+#: Maps fields of /proc/self/status (in KiB) to metric names.
 _STATUS: Final = {
     "RssAnon": ("go_memstats_alloc_bytes", "go_memstats_heap_alloc_bytes", "go_memstats_heap_inuse_bytes"),
     "VmData": ("go_memstats_heap_sys_bytes", "go_memstats_sys_bytes"),
@@ -39,13 +38,13 @@ _STATUS: Final = {
 
 
 class GcPauses(Collector):
-    """The garbage collector's pauses, from now on: how many, how long, when the last one ended."""
+    """Measures the number, duration and last end time of garbage collector pauses."""
 
     def __init__(self) -> None:
         self._begun = 0.0
         self._count = 0
         self._seconds = 0.0
-        self._last = 0.0  # Unix seconds; 0: there was none
+        self._last = 0.0  # Unix seconds; 0 before the first collection
         self._newest: deque[float] = deque(maxlen=_PAUSES_KEPT)
         gc.callbacks.append(self._note)
 
@@ -64,7 +63,7 @@ class GcPauses(Collector):
         self._newest.append(taken)
 
     def collect(self) -> Iterator[Metric]:
-        """Count, sum and quantiles of the newest pauses, and the end of the last one."""
+        """Yield a summary of the recent pauses and the end time of the last one."""
         name = "go_gc_duration_seconds"
         pauses = Metric(name, "Pauses of the garbage collector.", "summary")
         newest = sorted(self._newest) or [0.0]
@@ -74,12 +73,12 @@ class GcPauses(Collector):
         pauses.add_sample(f"{name}_sum", {}, self._seconds)
         pauses.add_sample(f"{name}_count", {}, self._count)
         yield pauses
-        last = "When the last collection of garbage ended, in Unix seconds; 0: there was none."
+        last = "End of the last garbage collection in Unix seconds; 0 if there was none."
         yield GaugeMetricFamily("go_memstats_last_gc_time_seconds", last, value=self._last)
 
 
 def runtime_samples() -> Iterator[Sample]:
-    """Version, tasks, threads, memory, open files; to be asked inside of ``trio.run``."""
+    """Yield version, task, thread, memory and descriptor samples. Call it inside ``trio.run``."""
     version = f"python{platform.python_version()}"
     yield Sample("go_info", 1.0, (("version", version),))
     yield Sample("etcd_server_go_version", 1.0, (("server_go_version", version),))
@@ -91,7 +90,7 @@ def runtime_samples() -> Iterator[Sample]:
     unlimited = address_space == resource.RLIM_INFINITY
     yield Sample("process_virtual_memory_max_bytes", float(2**64 - 1 if unlimited else address_space))
     yield Sample("os_fd_limit", float(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
-    with suppress(OSError):  # there is no such folder everywhere
+    with suppress(OSError):  # /proc is not available on all systems
         yield Sample("os_fd_used", float(len(os.listdir("/proc/self/fd")) - 1))
 
 

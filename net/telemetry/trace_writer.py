@@ -1,9 +1,9 @@
-"""Recording a trace of a running member, through its own disk port.
+"""Write a trace of a running member through its disk port.
 
-``TraceWriter`` gives a world whose probe has a ``step`` hook; the node calls it for every step of its core.
-Records are written (not synced) at once when they are few; in a burst they gather in memory for some
-milliseconds, so a killed member leaves all but the end of a burst. A disk that refuses ends the trace,
-never the member.
+``TraceWriter`` provides a world whose probe has a ``step`` hook, which the node calls for every step of its
+core. Records are written immediately (without fsync) at low rates and buffered for a few milliseconds during
+bursts, so a killed member loses at most the end of a burst. A disk error ends the trace but never stops the
+member.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _FLUSH_NS = 5_000_000
 
 
 class _TracedProbe:
-    """The member's own probe, with a ``step`` hook added."""
+    """Wraps a probe and adds a ``step`` hook."""
 
     __slots__ = ("_inner", "count", "gauge", "log", "observe", "point", "step")
 
@@ -45,26 +45,27 @@ class _TracedProbe:
         self.step: Callable[[object, object, object], None] | None = step if before is None else both
 
     def __getattr__(self, name: str) -> object:
-        return getattr(self._inner, name)  # what a real or simulated probe has besides
+        return getattr(self._inner, name)  # extra attributes of real or simulated probes
 
 
 def observed(probe: Probe, step: Callable[[object, object, object], None]) -> Probe:
-    """The probe, with ``step`` called for every step of the core, after what it calls already."""
+    """Return a probe that calls ``step`` for every step of the core, after any existing hook."""
     return _TracedProbe(probe, step)
 
 
 class TraceWriter:
     """Writes one member's trace to a file.
 
-    Use ``world`` instead of the world given. An older file of the name is kept as ``<path>.<n>``.
+    The member must use ``world`` instead of the original world. An existing file is renamed to
+    ``<path>.<n>``.
 
     Args:
-        world: the member's machine.
-        path: of the file.
-        header: the trace's header.
+        world: The member's host environment.
+        path: The trace file.
+        header: The trace header.
 
     Raises:
-        OSError: the file cannot be made.
+        OSError: The file cannot be created.
     """
 
     def __init__(self, world: World, path: str, header: Header) -> None:
@@ -101,7 +102,7 @@ class TraceWriter:
             self.flush()
 
     def flush(self) -> None:
-        """Write what has gathered into the page cache."""
+        """Write the buffered records without syncing."""
         data = b"".join(self._parts)
         self._parts.clear()
         self._waiting = 0
@@ -109,12 +110,12 @@ class TraceWriter:
             self._file.write_at(self._offset, data)
         except OSError as problem:
             self._ended = True
-            self._probe.log("warn", "the trace ends here: its file refuses", path=self._path, error=problem)
+            self._probe.log("warn", "tracing stopped: cannot write the file", path=self._path, error=problem)
             return
         self._offset += len(data)
 
     def close(self) -> None:
-        """Write the rest and close the file; idempotent."""
+        """Flush and close the file. Idempotent."""
         if not self._ended:
             self.flush()
         self._ended = True

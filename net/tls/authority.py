@@ -1,6 +1,6 @@
-"""An authority of one's own: it signs the certificates of members and clients. Bytes in, bytes out.
+"""A private certificate authority that signs member and client certificates. Does no I/O.
 
-Importing ``cryptography`` takes long, so whoever only may need this imports it late.
+Importing ``cryptography`` is slow, so callers that may not need this module import it lazily.
 """
 
 from __future__ import annotations
@@ -34,28 +34,30 @@ class Pair(NamedTuple):
 
 
 class Authority:
-    """Signs with its key. Raises ``ValueError`` when certificate and key do not belong together."""
+    """A certificate authority. Raises ``ValueError`` if the certificate and the key do not match."""
 
     def __init__(self, pair: Pair) -> None:
         self.pair = pair
         self._certificate = x509.load_pem_x509_certificate(pair.certificate)
         key = serialization.load_pem_private_key(pair.key, None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise ValueError("the authority's key is of a kind that is not made here")
+            raise ValueError("the CA key must be an elliptic curve key")
         if key.public_key() != self._certificate.public_key():
-            raise ValueError("the authority's certificate and key do not belong together")
+            raise ValueError("the CA certificate and key do not match")
         self._key = key
 
     @classmethod
     def create(cls, name: str, now: float, days: int) -> Authority:
-        """A new authority, valid from ``now`` (Unix seconds)."""
+        """Create a CA that is valid from ``now`` (Unix seconds)."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = _builder(subject, subject, key, now, days, _SIGNS)
         return cls(_signed(builder, key, key))
 
     def sign(self, name: str, hosts: Sequence[str], now: float, days: int) -> Pair:
-        """A certificate for a server and client with this common name, at ``hosts`` (names, addresses)."""
+        """Issue a server and client certificate with common name ``name`` for ``hosts`` (names or
+        addresses).
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = _builder(subject, self._certificate.subject, key, now, days, _SERVES)
@@ -65,7 +67,7 @@ class Authority:
 
 
 def self_signed(hosts: Sequence[str], now: float, days: int) -> Pair:
-    """A certificate that nobody vouches for, as etcd makes them for ``--auto-tls``."""
+    """Create a self-signed certificate, as etcd does for ``--auto-tls``."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "etcd")])
     return _signed(_with_hosts(_builder(name, name, key, now, days, _SERVES), hosts), key, key)

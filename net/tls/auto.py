@@ -1,7 +1,7 @@
-"""Self-made certificates for ``--auto-tls`` and ``--peer-auto-tls``, kept in the data directory.
+"""Self-signed certificates for ``--auto-tls`` and ``--peer-auto-tls``, stored in the data directory.
 
-As in etcd: ``<data-dir>/fixtures/client`` and ``.../peer`` hold ``cert.pem`` and ``key.pem``; what is
-there is used again. They encrypt, but nobody can verify them: members trust any certificate then.
+As in etcd, ``<data-dir>/fixtures/client`` and ``.../peer`` hold ``cert.pem`` and ``key.pem``, and existing
+files are reused. These certificates provide encryption but no authentication: members trust any certificate.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ __all__ = ["with_certificate"]
 
 
 def with_certificate(world: World, settings: TlsSettings, folder: str, hosts: Sequence[str]) -> TlsSettings:
-    """The settings, with a certificate for ``hosts`` (names or addresses) in ``folder`` if they want one.
+    """Return the settings; if they enable auto TLS, with a certificate for ``hosts`` stored in ``folder``.
 
-    Raises ``TlsError`` for a validity of no years at all, and what the disk raises.
+    Raises ``TlsError`` if the validity is less than 1 year, and propagates disk errors.
     """
     if not settings.auto:
         return settings
@@ -32,7 +32,7 @@ def with_certificate(world: World, settings: TlsSettings, folder: str, hosts: Se
     certificate_path, key_path = posixpath.join(folder, "cert.pem"), posixpath.join(folder, "key.pem")
     if not (world.disk.exists(certificate_path) and world.disk.exists(key_path)):
         world.disk.make_dirs(folder)
-        from .authority import self_signed  # only here: it takes long to load
+        from .authority import self_signed  # lazy: slow to import
 
         certificate, key = self_signed(hosts, world.clock.wall(), 365 * settings.self_signed_years)
         world.disk.write_atomic(key_path, key)

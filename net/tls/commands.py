@@ -1,6 +1,6 @@
-"""``tercet certs``: an authority, and certificates for members and clients, in a folder.
+"""``tercet certs``: create a CA and certificates for members and clients in a directory.
 
-What is there is kept, so that the command can be repeated when a member or a client is added.
+Existing files are kept, so the command can be rerun to add a member or a client.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]*")
 
 
 def _write(folder: Path, stem: str, pair: Pair) -> None:
-    """Put a pair into files; only the owner reads the key. Each file changes as a whole."""
+    """Write a certificate and its key, each atomically. Only the owner can read the key."""
     for name, data, mode in ((f"{stem}.key", pair.key, 0o600), (f"{stem}.crt", pair.certificate, 0o644)):
         fresh = folder / f".{name}.new"
         fresh.unlink(missing_ok=True)
@@ -33,12 +33,12 @@ def _write(folder: Path, stem: str, pair: Pair) -> None:
 
 
 def _authority(folder: Path) -> Authority:
-    """The folder's authority; a new one where there is none."""
+    """Load the directory's CA, or create one if there is none."""
     certificate, key = folder / "ca.crt", folder / "ca.key"
     if certificate.exists() and key.exists():
         return Authority(Pair(certificate.read_bytes(), key.read_bytes()))
     if certificate.exists():
-        raise ValueError(f"{key} is missing: only its owner can sign more certificates")
+        raise ValueError(f"{key} is missing: the CA key is required to sign more certificates")
     made = Authority.create("tercet", time.time(), AUTHORITY_DAYS)
     _write(folder, "ca", made.pair)
     return made
@@ -46,7 +46,7 @@ def _authority(folder: Path) -> Authority:
 
 def _name(text: str) -> str:
     if not _NAME.fullmatch(text) or text == "ca":
-        raise click.BadParameter(f"{text!r} cannot name a file: use letters, digits, - and _")
+        raise click.BadParameter(f"{text!r} is not a valid file name: use letters, digits, - and _")
     return text
 
 
@@ -55,7 +55,7 @@ def _member(text: str) -> tuple[str, tuple[str, ...]]:
     found = tuple(host.strip() for host in hosts.split(",") if host.strip())
     if not found:
         example = f"{name or 'n1'}=10.0.0.1,n1.example.org"
-        raise click.BadParameter(f"{text!r}: give its addresses, too: {example}")
+        raise click.BadParameter(f"{text!r} has no addresses; for example: {example}")
     return _name(name), tuple(dict.fromkeys((*found, *_LOCAL)))
 
 
@@ -75,24 +75,24 @@ def _usage(folder: Path, members: list[str], clients: list[str]) -> str:
         name = clients[0]
         lines += [
             "",
-            f"Call as {name} with:",
+            f"Connect as {name} with:",
             f"  --cacert {folder}/ca.crt --cert {folder}/{name}.crt --key {folder}/{name}.key",
         ]
-    lines += ["", f"Keep {folder}/ca.key away from the members: who has it can be anybody."]
+    lines += ["", f"Do not copy {folder}/ca.key to the members: it can impersonate any member or client."]
     return "\n".join(lines)
 
 
 @click.command("certs")
 @click.option("--member", "members", multiple=True, metavar="NAME=HOST,...",
-              help="A member and its names and addresses; may be repeated.")  # fmt: skip
+              help="A member with its host names and addresses; may be repeated.")  # fmt: skip
 @click.option("--client", "clients", multiple=True, metavar="USER",
-              help="A client, logged in as USER where there are users; may be repeated.")  # fmt: skip
+              help="A client that authenticates as USER if auth is enabled; may be repeated.")  # fmt: skip
 @click.option("--out", "folder", default="certs", show_default=True, type=click.Path(path_type=Path),
-              help="Where the files go; the authority that is there signs.")  # fmt: skip
+              help="Output directory. An existing CA in it is reused.")  # fmt: skip
 @click.option("--days", default=365, show_default=True, type=click.IntRange(1, 36500),
-              help="How long they last.")  # fmt: skip
+              help="Validity period in days.")  # fmt: skip
 @click.option("--renew", is_flag=True,
-              help="Replace what is there; running members take it up by themselves.")  # fmt: skip
+              help="Replace existing certificates; running members reload them automatically.")  # fmt: skip
 def certs(members: tuple[str, ...], clients: tuple[str, ...], folder: Path, days: int, renew: bool) -> None:
     """Make an authority and certificates for members and clients.
 
@@ -102,13 +102,13 @@ def certs(members: tuple[str, ...], clients: tuple[str, ...], folder: Path, days
     wanted = [_member(text) for text in members]
     users = [_name(text) for text in clients]
     if not wanted and not users:
-        raise click.UsageError("name at least one --member or --client")
+        raise click.UsageError("specify at least one --member or --client")
     try:
         folder.mkdir(parents=True, exist_ok=True)
         authority = _authority(folder)
         for name, hosts in (*wanted, *((user, ()) for user in users)):
             if (folder / f"{name}.crt").exists() and not renew:
-                click.echo(f"{folder}/{name}.crt is there already; --renew replaces it")
+                click.echo(f"{folder}/{name}.crt already exists; --renew replaces it")
                 continue
             _write(folder, name, authority.sign(name, hosts, time.time(), days))
             click.echo(f"{folder}/{name}.crt  {', '.join(hosts) or 'a client'}, {days} days")

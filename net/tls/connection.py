@@ -1,10 +1,10 @@
-"""TLS on a ``Connection``: OpenSSL between memory and memory, our own ports below and above.
+"""TLS over a ``Connection``, using OpenSSL with memory BIOs.
 
-``try_send`` must tell at once how much has left. What was encrypted cannot be taken back, so bytes whose
-record the kernel did not take entirely are not counted as taken: the caller offers them again, as it must,
-and then they are recognised by their number (``_owed``) and not encrypted twice.
+``try_send`` must report immediately how many bytes were sent, but encryption cannot be undone. If the kernel
+accepts only part of a record, its plaintext is not counted as sent. The caller must pass those bytes again;
+``_owed`` holds their count so that they are not encrypted twice.
 
-What the other end does wrong is an ``OSError`` (``ssl.SSLError`` is one), as on a plain connection.
+Errors caused by the peer raise ``OSError`` (``ssl.SSLError`` is a subclass), as on a plain connection.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from .verify import CertificateRejected
 __all__ = ["TlsConnection", "client_common_name"]
 
 RECEIVE_BYTES: Final = 256 * 1024
-ANSWERS_BYTES_MAX: Final = 1 << 20  # of unread answers to what the protocol itself asks (new keys)
-PIECE_BYTES: Final = 64 * 1024  # encrypted at once, and then offered to the kernel
+ANSWERS_BYTES_MAX: Final = 1 << 20  # limit on unsent TLS-level replies, such as key updates
+PIECE_BYTES: Final = 64 * 1024  # encrypted and passed to the kernel per step
 BAD_CERTIFICATE_ALERT: Final = bytes.fromhex("15 0303 0002 02 2a")  # a record: alert, fatal, number 42
 
 
 class TlsConnection(ReceiveLoop):
-    """One end of a TLS connection; ``handshake`` comes first. See ``net.world.Connection``.
+    """One end of a TLS connection (see ``net.world.Connection``). Call ``handshake`` first.
 
     Args:
-        transport: the connection below; owned from now on.
-        context: of the matching side.
-        server_side: we accepted.
-        server_name: whom we dial: for SNI, and for the certificate's check.
-        early: bytes that were received already.
+        transport: the underlying connection; this object takes ownership.
+        context: a server or client context, matching ``server_side``.
+        server_side: True for an accepted connection.
+        server_name: the dialed host, for SNI and certificate verification.
+        early: bytes already received from the transport.
     """
 
     def __init__(
@@ -56,12 +56,12 @@ class TlsConnection(ReceiveLoop):
         self._tls = context.wrap_bio(
             self._incoming, self._outgoing, server_side=server_side, server_hostname=server_name
         )
-        self._unsent = b""  # encrypted, and not taken by the kernel
-        self._owed = 0  # bytes that are encrypted, but not counted as taken
+        self._unsent = b""  # ciphertext that the kernel has not accepted yet
+        self._owed = 0  # plaintext bytes already encrypted but not yet reported as sent
         self._sending = False
         self._established = False
         self._closed = False
-        #: The common name of the other end's verified certificate; "" without one.
+        #: The common name of the peer's verified certificate; "" without one.
         self.client_common_name = ""
 
     @property
@@ -75,26 +75,26 @@ class TlsConnection(ReceiveLoop):
 
     @property
     def server_name(self) -> str:
-        """Whom the client asked for; "" when it did not say, or has not yet."""
+        """The SNI name from the client; "" if none has been received."""
         return str(getattr(self._tls, "asked_for", ""))
 
     def certificate(self) -> dict[str, Any]:
-        """The other end's verified certificate as ``ssl`` shows it; empty without one."""
+        """Return the peer's verified certificate in the format of ``ssl``; empty without one."""
         return self._tls.getpeercert() or {}
 
     def raw_certificates(self) -> list[bytes]:
-        """What the other end has shown, as DER, its own certificate first."""
+        """Return the peer's certificate chain as DER, leaf first."""
         chain = getattr(self._tls, "get_unverified_chain", None)  # Python 3.13
         found = [bytes(der) for der in chain()] if chain is not None else []
         own = self._tls.getpeercert(binary_form=True)
         return found or ([own] if own else [])
 
     async def handshake(self, accept: Callable[[TlsConnection], None] | None = None) -> None:
-        """Agree on keys, and verify certificates. Raises ``OSError``; the caller closes.
+        """Perform the TLS handshake. Raises ``OSError``, after which the caller closes the connection.
 
         Args:
-            accept: what a client asks of the server beyond a valid certificate: raises
-                ``CertificateRejected``, and the server is told.
+            accept: an additional client-side check of the server's certificate. If it raises
+                ``CertificateRejected``, the server receives an alert.
         """
         while True:
             try:
@@ -105,7 +105,7 @@ class TlsConnection(ReceiveLoop):
                 self._feed(await self._transport.receive(RECEIVE_BYTES))
             except ssl.SSLError:
                 with contextlib.suppress(OSError):
-                    await self._push()  # the alert that tells the other end why
+                    await self._push()  # send the alert
                 raise
         subject = self.certificate().get("subject", ())
         names = [value for part in subject for key, value in part if key == "commonName"]
@@ -120,10 +120,10 @@ class TlsConnection(ReceiveLoop):
         self._established = True
 
     async def _tell_refusal(self) -> None:
-        """Say why, in the place of our last flight.
+        """Send a bad_certificate alert instead of the last handshake flight.
 
-        TLS 1.3 alone lets a client judge before that, and a server read an alert without encryption there
-        (OpenSSL does); with 1.2 the server will see the connection end.
+        Only TLS 1.3 lets the client verify before that flight and lets the server (with OpenSSL) read a
+        plaintext alert there. With TLS 1.2 the server only sees the connection close.
         """
         if self.version == "TLSv1.3":
             with contextlib.suppress(OSError):
@@ -164,7 +164,7 @@ class TlsConnection(ReceiveLoop):
             self._sending = False
 
     def _flush(self) -> bool:
-        """Offer everything encrypted to the kernel; whether it took it all."""
+        """Pass pending ciphertext to the kernel without blocking; return whether it accepted everything."""
         if self._outgoing.pending:
             self._unsent += self._outgoing.read()
         if self._unsent:
@@ -173,7 +173,7 @@ class TlsConnection(ReceiveLoop):
         return not self._unsent
 
     async def _push(self) -> None:
-        """Send everything encrypted, waiting as needed."""
+        """Send all pending ciphertext, blocking as needed."""
         while self._unsent or self._outgoing.pending:
             data = self._unsent + self._outgoing.read()
             self._unsent = b""
@@ -195,14 +195,14 @@ class TlsConnection(ReceiveLoop):
                     await trio.lowlevel.cancel_shielded_checkpoint()
                 return data
             if self._outgoing.pending and not self._sending:
-                self._flush()  # an answer of the protocol's own
+                self._flush()  # a TLS-level reply
                 if len(self._unsent) > ANSWERS_BYTES_MAX:
-                    raise ConnectionResetError(errno.ECONNRESET, "the other end asks and does not read")
+                    raise ConnectionResetError(errno.ECONNRESET, "the peer does not read TLS replies")
             self._feed(await self._transport.receive(RECEIVE_BYTES))
             waited = True
 
     def _read(self, max_bytes: int) -> bytes:
-        """As many records as have arrived; b"" when the other end has said goodbye."""
+        """Decrypt the records received so far; return b"" after the peer's close_notify."""
         parts: list[bytes] = []
         size = 0
         while size < max_bytes:
@@ -219,7 +219,9 @@ class TlsConnection(ReceiveLoop):
                     raise
                 if parts:
                     break
-                raise ConnectionResetError(errno.ECONNRESET, "the connection ended in mid-stream") from None
+                raise ConnectionResetError(
+                    errno.ECONNRESET, "connection closed without close_notify"
+                ) from None
             if not part:
                 break
             parts.append(part)
@@ -234,7 +236,7 @@ class TlsConnection(ReceiveLoop):
         else:
             self._incoming.write_eof()
 
-    # The end.
+    # Closing.
 
     def close_sending(self) -> None:
         self._check()
@@ -250,8 +252,8 @@ class TlsConnection(ReceiveLoop):
             self._transport.close()
 
     def _say_goodbye(self) -> None:
-        """Tell the other end that nothing follows: the difference to a connection that was cut."""
-        with contextlib.suppress(ssl.SSLError):  # it waits for an answer, which we do not
+        """Send close_notify, which distinguishes a clean close from truncation."""
+        with contextlib.suppress(ssl.SSLError):  # do not wait for the peer's close_notify
             self._tls.unwrap()
         if not self._sending:
             self._flush()
@@ -262,13 +264,13 @@ class TlsConnection(ReceiveLoop):
 
 
 def _was_cut(problem: ssl.SSLError) -> bool:
-    """Whether there was no goodbye. Python 3.11.2, which Debian 12 has, names it by the reason alone."""
+    """Return whether close_notify was missing. Python 3.11.2 (Debian 12) signals this only in ``reason``."""
     return isinstance(problem, ssl.SSLEOFError) or problem.reason == "UNEXPECTED_EOF_WHILE_READING"
 
 
 def client_common_name(connection: Connection) -> str:
-    """The common name of a client's verified certificate; "" on connections without one.
+    """Return the common name of the client's verified certificate; "" without one.
 
-    An accepted connection knows it once something was received on it.
+    On an accepted connection, the name is available after the first receive.
     """
     return str(getattr(connection, "client_common_name", ""))

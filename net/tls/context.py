@@ -1,8 +1,7 @@
-"""TLS contexts made from files that may change: certificates are rotated under a running member.
+"""TLS contexts that reload their files, so that certificates can be rotated on a running member.
 
-Each handshake reads the files again; they are small, and a handshake costs far more. A context is built
-anew only when their contents have changed. A file that cannot be read or used fails that handshake and
-nothing else: the next one tries again.
+Each handshake rereads the files, which costs far less than the handshake. The context is rebuilt only if
+their contents have changed. An unreadable or invalid file fails only that handshake; the next one retries.
 """
 
 from __future__ import annotations
@@ -16,15 +15,15 @@ from .settings import ClientTls, TlsError, TlsSettings, openssl_ciphers, tls_ver
 
 __all__ = ["ClientCredentials", "HasDisk", "ServerCredentials", "peer_client_tls", "read_file"]
 
-#: HTTP/1.1 comes first: who offers both is a browser or curl; gRPC offers h2 alone.
+#: HTTP/1.1 is preferred: clients that offer both are browsers or curl, and gRPC offers only h2.
 CLIENT_PORT_PROTOCOLS: Final = ("http/1.1", "h2")
 
 
 class FileReader(Protocol):
-    """All that credentials ask of a disk."""
+    """The disk interface that credentials need."""
 
     def read(self, path: str, /) -> bytes:
-        """A file's contents; raises ``OSError``."""
+        """Return a file's contents. Raises ``OSError``."""
 
 
 class HasDisk(Protocol):
@@ -32,21 +31,21 @@ class HasDisk(Protocol):
 
     @property
     def disk(self) -> FileReader:
-        """Where certificates and keys are."""
+        """The disk that holds certificates and keys."""
 
 
 def read_file(world: HasDisk, path: str) -> bytes:
-    """A file's contents; ``OSError`` with the path in its text."""
+    """Return a file's contents. Raises ``OSError`` with the path in its message."""
     try:
         return world.disk.read(path)
     except OSError as problem:
         reason = (problem.strerror or str(problem)).lower()
-        asked = "read" if isinstance(problem, IsADirectoryError) else "open"  # as Go tells what failed
+        asked = "read" if isinstance(problem, IsADirectoryError) else "open"  # Go's wording
         raise OSError(problem.errno, f"{asked} {path}: {reason}") from None
 
 
 class ServerCredentials:
-    """The accepting side of a port."""
+    """Server-side credentials for one port."""
 
     def __init__(self, world: HasDisk, settings: TlsSettings, *, protocols: Sequence[str] = ()) -> None:
         self.settings = settings
@@ -56,7 +55,7 @@ class ServerCredentials:
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
-        """The context of the next handshake. Raises ``OSError`` or ``TlsError``."""
+        """Return the context for the next handshake. Raises ``OSError`` or ``TlsError``."""
         settings = self.settings
         files = (
             read_file(self._world, settings.cert_file),
@@ -69,7 +68,7 @@ class ServerCredentials:
         return self._context
 
     def revoked(self) -> bytes | None:
-        """The revocation list as it is now; None when there is to be none."""
+        """Return the current revocation list; None if none is configured."""
         return read_file(self._world, self.settings.crl_file) if self.settings.crl_file else None
 
     def _build(self, certificate: bytes, key: bytes, authorities: bytes) -> ssl.SSLContext:
@@ -90,7 +89,7 @@ class ServerCredentials:
 
 
 class ClientCredentials:
-    """The dialling side."""
+    """Client-side credentials."""
 
     def __init__(self, world: HasDisk, settings: ClientTls, *, protocols: Sequence[str] = ()) -> None:
         self.settings = settings
@@ -100,7 +99,7 @@ class ClientCredentials:
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
-        """The context of the next handshake. Raises ``OSError`` or ``TlsError``."""
+        """Return the context for the next handshake. Raises ``OSError`` or ``TlsError``."""
         settings = self.settings
         if bool(settings.cert_file) != bool(settings.key_file):
             raise TlsError(
@@ -136,7 +135,7 @@ class ClientCredentials:
 
 
 def peer_client_tls(settings: TlsSettings) -> ClientTls:
-    """How a member dials its peers, from the settings of its own peer port."""
+    """Derive the client settings for dialing peers from the settings of the peer port."""
     separate = bool(settings.client_cert_file)
     return ClientTls(
         ca_file=settings.trusted_ca_file,
@@ -157,11 +156,11 @@ def _context(protocol: int, lowest: str, highest: str, suites: Sequence[str]) ->
     context.minimum_version = tls_version(lowest) or ssl.TLSVersion.TLSv1_2
     context.maximum_version = tls_version(highest) or ssl.TLSVersion.MAXIMUM_SUPPORTED
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
-    # A cut is no end; older Pythons set this, and with OpenSSL 1.1.1 there is no such option.
+    # Treat truncation as an error. Older Pythons set this option; OpenSSL 1.1.1 does not have it.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     if suites:
         ciphers = openssl_ciphers(suites)
-        if not ciphers:  # only suites of TLS 1.3 are wanted
+        if not ciphers:  # only TLS 1.3 suites are configured
             context.minimum_version = ssl.TLSVersion.TLSv1_3
         else:
             try:
@@ -176,14 +175,14 @@ def _remember_server_name(tls: ssl.SSLObject | ssl.SSLSocket, name: str | None, 
 
 
 def _trust(context: ssl.SSLContext, path: str, authorities: bytes, purpose: ssl.Purpose) -> None:
-    """Trust the PEM certificates that a file holds; path "": the system's."""
+    """Trust the PEM certificates in ``authorities``, or the system CAs if ``path`` is ""."""
     if not path:
         context.load_default_certs(purpose)
         return
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # whatever is named is trusted, as in Go
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust intermediate CAs too, as Go does
     if b"CERTIFICATE-----" not in authorities:
-        raise TlsError(f"tls: there is no certificate in {path}")
+        raise TlsError(f"tls: no certificate found in {path}")
     try:
         context.load_verify_locations(cadata=authorities.decode("ascii", "replace"))
     except ssl.SSLError as problem:
-        raise TlsError(f"tls: cannot use the authorities in {path}: {problem.reason or problem}") from None
+        raise TlsError(f"tls: invalid CA certificates in {path}: {problem.reason or problem}") from None

@@ -1,9 +1,8 @@
-"""The accepting side of TLS: a ``Listener`` whose connections shake hands when they are first read.
+"""A TLS ``Listener`` whose connections perform the handshake on their first read.
 
-So a slow or hostile client holds up nobody but its own task, and whoever serves the connection already
-bounds the time until the first bytes. Where ``http`` and ``https`` URLs share a port, the first byte tells:
-22 opens every TLS handshake and no request of another kind. A connection that is refused is logged with
-the reason and closed, as etcd does.
+A slow or hostile client therefore blocks only its own task, and the server's existing timeout for the first
+bytes applies. If ``http`` and ``https`` URLs share a port, the first byte decides: only a TLS handshake
+starts with 22. As in etcd, a rejected connection is logged with the reason and closed.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ HANDSHAKE_SECONDS: Final = 10.0
 FIRST_BYTES: Final = 65_536
 _HANDSHAKE_RECORD: Final = 0x16
 
-#: OpenSSL's reasons in etcd's words.
+#: Maps OpenSSL's reasons to etcd's messages.
 _REASONS: Final = {
     "HTTP_REQUEST": "tls: first record does not look like a TLS handshake",
     "HTTPS_PROXY_REQUEST": "tls: first record does not look like a TLS handshake",
@@ -44,13 +43,13 @@ _REASONS: Final = {
 
 
 class TlsListener:
-    """Accepts TLS, and with ``plain_too`` also connections without it.
+    """Accepts TLS connections and, with ``plain_too``, plaintext ones.
 
     Args:
-        world: the member's.
-        listener: the one below; owned from now on.
-        credentials: of this port.
-        plain_too: the port is shared with plain URLs.
+        world: the member's world.
+        listener: the underlying listener; this object takes ownership.
+        credentials: the credentials of this port.
+        plain_too: the port is shared with plaintext URLs.
     """
 
     def __init__(
@@ -75,7 +74,7 @@ class TlsListener:
 
 
 class _Accepted:
-    """An accepted connection: undecided until the first ``receive``, then TLS or plain."""
+    """An accepted connection that becomes TLS or plaintext at the first ``receive``."""
 
     def __init__(
         self, world: World, transport: Connection, credentials: ServerCredentials, *, plain_too: bool
@@ -85,7 +84,7 @@ class _Accepted:
         self._credentials = credentials
         self._plain_too = plain_too
         self._inner: Connection | None = None
-        self._early = b""  # received before it was clear that the connection is plain
+        self._early = b""  # plaintext bytes consumed by protocol detection
         self.client_common_name = ""
 
     @property
@@ -118,7 +117,7 @@ class _Accepted:
 
     @property
     def secure(self) -> bool:
-        """Whether hands were shaken."""
+        """Whether the TLS handshake has completed."""
         return self._inner is not None and self._inner is not self._transport
 
     def close_sending(self) -> None:
@@ -128,7 +127,7 @@ class _Accepted:
         (self._inner or self._transport).close()
 
     async def _decide(self) -> Connection:
-        """See what the client speaks and shake hands; raises ``OSError`` for a refused client."""
+        """Detect the protocol and perform the handshake. Raises ``OSError`` if the client is rejected."""
         reason = "EOF"
         tls: TlsConnection | None = None
         with self._world.clock.timeout(HANDSHAKE_SECONDS) as patience:
@@ -148,7 +147,7 @@ class _Accepted:
             except (OSError, TlsError) as problem:
                 reason = _reason(problem)
         if patience.cancelled_caught:
-            reason = "tls: handshake took too long"
+            reason = "tls: handshake timed out"
         self._transport.close()
         self._world.probe.log(
             "warn",
@@ -159,7 +158,7 @@ class _Accepted:
         raise ConnectionAbortedError(errno.ECONNABORTED, reason)
 
     async def _check(self, tls: TlsConnection) -> None:
-        """What etcd asks beyond the chain of certificates."""
+        """Run etcd's checks beyond chain verification."""
         settings = self._credentials.settings
         certificate = tls.certificate()
         if not certificate:
@@ -171,7 +170,7 @@ class _Accepted:
 
 
 def _reason(problem: Exception) -> str:
-    """Why a client is refused, in etcd's words where they are known."""
+    """Return the reason for rejecting a client, in etcd's wording where it is known."""
     if isinstance(problem, ssl.SSLEOFError):
         return "EOF"
     if isinstance(problem, ssl.SSLCertVerificationError):

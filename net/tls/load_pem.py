@@ -1,8 +1,7 @@
-"""Certificates and keys from memory: Python's ``ssl`` takes its own from named files only.
+"""Load certificates and keys from memory, although Python's ``ssl`` accepts only file paths.
 
-So a nameless file of the kernel's stands in for the moment, or a temporary one where there is no such thing.
-Nothing of it is visible outside: drivers stay free of file systems, and a simulated disk can hold
-certificates, too.
+The data passes through an anonymous memfd, or a temporary file where memfd is unavailable. Callers therefore
+need no real file system, and a simulated disk can hold certificates.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ __all__ = ["load_chain"]
 
 
 def load_chain(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
-    """Give ``context`` its own certificate chain and private key, both PEM. Raises ``TlsError``."""
+    """Load a PEM certificate chain and private key into ``context``. Raises ``TlsError``."""
     _check_kinds(_kinds(certificate), _kinds(key))
     descriptor, path = _open()
     try:
@@ -34,23 +33,23 @@ def load_chain(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
 
 
 def _open() -> tuple[int, str]:
-    """A file for our eyes only, and a name to open it by."""
+    """Create a private file; return its descriptor and path."""
     create = getattr(os, "memfd_create", None)
     if create is not None:
         descriptor = int(create("certificate"))
         return descriptor, f"/proc/self/fd/{descriptor}"
-    import tempfile  # only here: rarely needed
+    import tempfile  # lazy: rarely needed
 
     return tempfile.mkstemp()
 
 
 def _kinds(data: bytes) -> list[str]:
-    """What the blocks of a PEM file call themselves."""
+    """Return the block types of a PEM file."""
     return [kind.decode("ascii", "replace") for kind in re.findall(rb"-----BEGIN ([^\n]+?)-----", data)]
 
 
 def _check_kinds(certificate: list[str], key: list[str]) -> None:
-    """Refuse files without a certificate or a key, as Go does. Raises ``TlsError``."""
+    """Raise ``TlsError``, with Go's message, if the certificate or the key is missing."""
     skipped = "after skipping PEM blocks of the following types: [{}]"
     if "CERTIFICATE" not in certificate:
         if not certificate:

@@ -1,7 +1,7 @@
-"""What a member's TLS flags ask for, as values, and the names that etcd's flags use for suites and versions.
+"""TLS settings, and the cipher suite and version names of etcd's flags.
 
-etcd takes Go's names for cipher suites. OpenSSL has names of its own for those of TLS 1.2; those of TLS 1.3
-cannot be chosen in either program: they are known here, and nothing follows from them.
+etcd uses Go's cipher suite names, which map to OpenSSL's names for TLS 1.2. Neither program can configure the
+TLS 1.3 suites; their names are accepted and have no effect.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ __all__ = [
 
 
 class TlsError(ValueError):
-    """A TLS configuration that cannot be used; the text is etcd's where etcd has one."""
+    """An invalid TLS configuration. The message matches etcd's where etcd has one."""
 
 
-#: Go's names -> OpenSSL's; "" for a suite of TLS 1.3, which is always on.
+#: Maps Go's names to OpenSSL's; "" for TLS 1.3 suites, which are always enabled.
 CIPHERS: Final[Mapping[str, str]] = {
     "TLS_AES_128_GCM_SHA256": "",
     "TLS_AES_256_GCM_SHA384": "",
@@ -59,48 +59,48 @@ _VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.T
 
 
 class TlsSettings(NamedTuple):
-    """The flags of one port; "" and ``()`` where a flag was not given. Files are PEM."""
+    """The TLS flags of one port; "" and ``()`` mean unset. Files are PEM."""
 
     cert_file: str = ""
     key_file: str = ""
-    client_cert_file: str = ""  # shown when we dial; "": cert_file
+    client_cert_file: str = ""  # presented when dialing; "": cert_file
     client_key_file: str = ""
     trusted_ca_file: str = ""
     client_cert_auth: bool = False
     crl_file: str = ""
-    allowed_cn: str = ""  # who connects, and whom we dial, must have this common name
-    allowed_hostname: str = ""  # ... or this host name
-    auto: bool = False  # make a certificate when none is given, and trust any
-    cipher_suites: tuple[str, ...] = ()  # Go's names; (): OpenSSL's choice
+    allowed_cn: str = ""  # required common name of both accepted and dialed peers
+    allowed_hostname: str = ""  # alternatively, their required host name
+    auto: bool = False  # generate a certificate if none is given, and trust any peer
+    cipher_suites: tuple[str, ...] = ()  # Go's names; (): OpenSSL's defaults
     min_version: str = "TLS1.2"
     max_version: str = ""  # "": the newest
     skip_san_check: bool = False
     self_signed_years: int = 1
-    server_name: str = ""  # expected when we dial instead of the URL's host
+    server_name: str = ""  # name to verify when dialing, instead of the URL's host
 
     @property
     def empty(self) -> bool:
-        """No certificate of our own is named."""
+        """Whether no certificate or key is configured."""
         return not self.cert_file and not self.key_file
 
     @property
     def usable(self) -> bool:
-        """A port with these settings can speak TLS."""
+        """Whether a port with these settings can serve TLS."""
         return self.auto or not self.empty
 
     @property
     def wants_client_certificates(self) -> bool:
-        """Clients must show a certificate; naming authorities is enough, as in etcd."""
+        """Whether clients must present a certificate. As in etcd, setting a CA file implies this."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
 
 class ClientTls(NamedTuple):
-    """How a client speaks TLS. Files are PEM; without ``ca_file`` the system's authorities are trusted."""
+    """Client TLS settings. Files are PEM; without ``ca_file`` the system CAs are trusted."""
 
     ca_file: str = ""
     cert_file: str = ""
     key_file: str = ""
-    server_name: str = ""  # expected instead of the endpoint's host
+    server_name: str = ""  # name to verify instead of the endpoint's host
     insecure_skip_verify: bool = False
     allowed_cn: str = ""
     allowed_hostname: str = ""
@@ -110,7 +110,7 @@ class ClientTls(NamedTuple):
 
 
 def tls_version(name: str) -> ssl.TLSVersion | None:
-    """The version of a flag's text; None for "". ``TlsError`` when there is none of that name."""
+    """Parse a TLS version flag; return None for "". Raises ``TlsError`` for an unknown name."""
     if not name:
         return None
     found = _VERSIONS.get(name)
@@ -120,7 +120,7 @@ def tls_version(name: str) -> ssl.TLSVersion | None:
 
 
 def openssl_ciphers(names: Sequence[str]) -> str:
-    """OpenSSL's list for the suites of TLS 1.2 among Go's names. ``TlsError`` for a name Go does not know."""
+    """Return the OpenSSL cipher list for the TLS 1.2 suites in ``names``. Raises ``TlsError`` if unknown."""
     found: dict[str, None] = {}
     for name in names:
         if name not in CIPHERS:
@@ -131,7 +131,7 @@ def openssl_ciphers(names: Sequence[str]) -> str:
 
 
 def check_settings(settings: TlsSettings) -> None:
-    """Refuse settings that contradict themselves, without reading any file. Raises ``TlsError``."""
+    """Raise ``TlsError`` if the settings are inconsistent. Reads no files."""
     openssl_ciphers(settings.cipher_suites)
     lowest, highest = tls_version(settings.min_version), tls_version(settings.max_version)
     if lowest is not None and highest is not None and lowest > highest:

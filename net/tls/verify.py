@@ -1,7 +1,7 @@
-"""What is asked of a certificate beyond its chain: names, addresses, revocation. As etcd asks it.
+"""etcd's certificate checks beyond chain verification: names, addresses and revocation.
 
-A client certificate that names hosts or addresses may be used from those only; one that names none, from
-anywhere. The common name or host name that a flag demands is checked on what we accept and on what we dial.
+A client certificate with subject alternative names (SANs) is valid only from those hosts; one without SANs is
+valid from anywhere. A required common name or host name is checked on both accepted and dialed connections.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ __all__ = [
 
 
 class CertificateRejected(ConnectionAbortedError):
-    """The certificate is valid, and not acceptable here."""
+    """The certificate chain is valid, but the certificate fails a policy check."""
 
 
 class Resolver(Protocol):
-    """The part of ``net.world.Network`` that knows names."""
+    """The name resolution methods of ``net.world.Network``."""
 
     async def lookup_host(self, host: str) -> tuple[str, ...]: ...
 
@@ -34,7 +34,7 @@ class Resolver(Protocol):
 
 
 def check_allowed(certificate: Mapping[str, Any], common_name: str, allowed_cn: str, hostname: str) -> None:
-    """Raise ``CertificateRejected`` unless the certificate has the name that a flag demands; "": any."""
+    """Raise ``CertificateRejected`` unless the certificate has the required names; "" allows any."""
     if allowed_cn and common_name != allowed_cn:
         raise CertificateRejected("client certificate authentication failed")
     if hostname and not matches_host(certificate, hostname):
@@ -42,8 +42,8 @@ def check_allowed(certificate: Mapping[str, Any], common_name: str, allowed_cn: 
 
 
 def common_name_in(certificate: bytes) -> str:
-    """Whom a certificate, PEM, names; "" for nobody. ``ValueError`` when it is none."""
-    from cryptography import x509  # only here: it takes long to load
+    """Return the common name of a PEM certificate, or "". Raises ``ValueError`` if it is invalid."""
+    from cryptography import x509  # lazy: slow to import
     from cryptography.x509.oid import NameOID
 
     found = x509.load_pem_x509_certificate(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
@@ -51,10 +51,10 @@ def common_name_in(certificate: bytes) -> str:
 
 
 def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> None:
-    """Raise ``CertificateRejected`` when one of the DER certificates is on the list (PEM, DER, None)."""
+    """Raise ``CertificateRejected`` if a DER certificate is in the revocation list (PEM, DER or None)."""
     if revocations is None:
         return
-    from cryptography import x509  # only here: it takes long to load
+    from cryptography import x509  # lazy: slow to import
 
     pem = b"-----BEGIN" in revocations
     try:
@@ -68,13 +68,13 @@ def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> N
 
 
 async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Resolver) -> None:
-    """Raise ``CertificateRejected`` when the certificate is made for other hosts than where it comes from."""
+    """Raise ``CertificateRejected`` if the certificate's SANs do not match the remote address."""
     addresses, names = _alternatives(certificate)
     if not addresses and not names:
         return
     host = remote.rpartition(":")[0].strip("[]")
     if _address(host) is None:
-        return  # a Unix socket: its file's rights decide
+        return  # a Unix socket: file permissions control access
     if addresses and matches_host(certificate, host):
         return
     if not names:
@@ -87,7 +87,7 @@ async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Re
 
 
 def matches_host(certificate: Mapping[str, Any], host: str) -> bool:
-    """Whether a certificate is made for a host name or an address, by its alternative names."""
+    """Return whether the certificate's SANs match a host name or an address."""
     addresses, names = _alternatives(certificate)
     wanted = _address(host.strip("[]"))
     if wanted is not None:
@@ -111,7 +111,7 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 def _covers(pattern: str, host: str) -> bool:
-    """A leading ``*`` stands for one label."""
+    """Match a DNS name; a leading ``*`` matches one label."""
     pattern, host = pattern.lower().rstrip("."), host.lower().rstrip(".")
     if pattern.startswith("*."):
         return bool(host.partition(".")[0]) and host.partition(".")[2] == pattern[2:]

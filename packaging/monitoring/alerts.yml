@@ -1,5 +1,5 @@
-# Alerts for a cluster that Prometheus scrapes as job "tercet". severity: page wakes somebody, ticket waits for the
-# morning. The recipes that they name are in docs/recipes.md.
+# Alerts for a cluster that Prometheus scrapes as job "tercet". Severity "page" needs immediate action; "ticket"
+# can wait for working hours. The runbooks are in docs/runbooks.md.
 
 groups:
   - name: tercet
@@ -9,41 +9,41 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: Too few members answer; the cluster takes no writes.
+          summary: "The cluster has lost its quorum; writes are unavailable."
           description: >-
-            {{ $value }} members answer, which is no majority. Bring members back: start them again, look at their
-            logs, at their machines and at the network between them. Nothing acknowledged is lost. Only if a majority is gone
-            for good, restore a snapshot (recipe "Restore after a disaster").
+            Only {{ $value }} members are up. Restart the failed members, and check their logs, hosts and network.
+            Acknowledged writes are safe. Restore a snapshot only if a majority is permanently lost (runbook "Restore
+            after a disaster").
 
       - alert: TercetNoLeader
         expr: etcd_server_has_leader{job="tercet"} == 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader."
+          summary: "{{ $labels.instance }} has no leader."
           description: >-
-            It refuses writes and linearizable reads. If it is the only one, it cannot reach the others: look at the
-            network between the members' peer ports. If it is all of them, see TercetWritesStopped.
+            The member cannot serve writes or linearizable reads. If only this member is affected, check its
+            connectivity to the peer ports. If all members are affected, see TercetWritesStopped.
 
       - alert: TercetMemberDown
         expr: up{job="tercet"} == 0
         for: 3m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} does not answer."
+          summary: "{{ $labels.instance }} is down."
           description: >-
-            The others go on, with one loss less to spare; `tercet top` says how many. If it runs, its log says what it waits
-            for. Start it again; if its machine or its disk is gone, replace it (recipe "Replace a dead member").
+            Fault tolerance is reduced; check it with `tercet top`. If the process is running, check its log.
+            Otherwise restart it. If its host or disk is lost, follow the runbook "Replace a dead member".
 
       - alert: TercetAlarmRaised
         expr: tercet_alarm_raised{job="tercet"} == 1
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} has raised the alarm {{ $labels.alarm }}."
+          summary: "{{ $labels.instance }} has an active {{ $labels.alarm }} alarm."
           description: >-
-            NOSPACE: its database has reached the quota, and the cluster takes no more writes (recipe "Make room on a
-            full disk"). CORRUPT: members hold different data, and the cluster rejects writes. Follow "Recovering from a
-            CORRUPT alarm" in docs/operations.md.
+            The cluster rejects writes. NOSPACE: the database has reached its quota; follow the runbook "Recover from
+            a NOSPACE alarm". CORRUPT: members have diverged; follow "Recovering from a CORRUPT alarm" in
+            docs/operations.md.
 
       - alert: TercetDatabaseFilling
         expr: etcd_mvcc_db_total_size_in_bytes{job="tercet"} / etcd_server_quota_backend_bytes{job="tercet"} > 0.8
@@ -52,18 +52,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota."
           description: >-
-            At 100 % the cluster takes no more writes. Compact and defragment, or raise --quota-backend-bytes (recipe
-            "Make room on a full disk").
+            At 100%, the cluster rejects writes. Compact and defragment, or raise --quota-backend-bytes (runbook
+            "Recover from a NOSPACE alarm").
 
       - alert: TercetLeaderMoves
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job="tercet"}[15m])) >= 4
         labels: {severity: ticket}
         annotations:
-          summary: The leader has changed {{ $value | humanize }} times within 15 minutes.
+          summary: "The leader changed {{ $value | humanize }} times in 15 minutes."
           description: >-
-            Each change holds writes up for about a second. Usual causes: a disk that is too slow (TercetSlowDisk), a
-            machine without CPU to spare, a network that loses packets. Over long distances raise --heartbeat-interval and
-            --election-timeout.
+            Each election blocks writes for about 1 s. Common causes are a slow disk (TercetSlowDisk), CPU starvation
+            and packet loss. On high-latency links, raise --heartbeat-interval and --election-timeout.
 
       - alert: TercetSlowDisk
         expr: >-
@@ -72,19 +71,19 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync its log."
+          summary: "The p99 WAL fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           description: >-
-            Writes wait for it, and above a second the leader may change. Who else writes to that disk? Give the log one of
-            its own (--wal-dir), or a faster one.
+            Writes wait for fsync, and latencies above 1 s can cause a leader change. Check for other I/O on the disk,
+            or move the WAL to a dedicated or faster disk with --wal-dir.
 
       - alert: TercetWritesFail
         expr: increase(etcd_server_proposals_failed_total{job="tercet"}[5m]) > 5
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} writes through {{ $labels.instance }} failed within 5 minutes."
+          summary: "{{ $value | humanize }} writes through {{ $labels.instance }} failed in 5 minutes."
           description: >-
-            They ran out of time: there was no leader, or no majority on whose disks they could be written. Look for other
-            alerts at that time. The clients do not know whether their writes happened.
+            The proposals timed out because there was no leader or a quorum could not persist them. Check for other
+            alerts at the same time. The failed writes may still have been applied.
 
       - alert: TercetMemberBehind
         expr: >-
@@ -95,15 +94,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is {{ $value | humanize }} entries behind."
           description: >-
-            Serializable reads from it are old, and it could not take over soon. Look at its disk and CPU. After a restart or
-            a snapshot it catches up by itself.
+            Its serializable reads are stale, and it cannot take over as leader quickly. Check its disk and CPU. After
+            a restart or a snapshot transfer, it catches up automatically.
 
       - alert: TercetFilesRunOut
         expr: process_open_fds{job="tercet"} / process_max_fds{job="tercet"} > 0.8
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the files open that it may."
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
           description: >-
-            Beyond the limit it accepts no more clients. Look for clients that open a connection for each request; raise
-            LimitNOFILE in the unit of systemd, or ulimit -n.
+            At the limit, the member rejects new client connections. Look for clients that open a connection per
+            request, or raise the limit with LimitNOFILE in the systemd unit or ulimit -n.

@@ -1,5 +1,5 @@
-# Prometheus for one cluster: prometheus --config.file=prometheus.yml, with alerts.yml beside it.
-# Put your members' client addresses under targets. With TLS or a login see the end.
+# Scrapes one cluster. Keep alerts.yml in the same directory and run: prometheus --config.file=prometheus.yml
+# List your members' client addresses under targets. For TLS, see the comments below.
 
 global:
   scrape_interval: 15s
@@ -13,12 +13,12 @@ scrape_configs:
     static_configs:
       - targets: ["127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379"]
 
-# Members that ask clients for certificates: either a client certificate of `tercet certs --client prometheus`,
+# If the members require client certificates, create one with `tercet certs --client prometheus` and add:
 #    scheme: https
 #    tls_config: {ca_file: certs/ca.crt, cert_file: certs/prometheus.crt, key_file: certs/prometheus.key}
-# or an address for metrics alone: start the members with --listen-metrics-urls http://0.0.0.0:2381.
+# Alternatively, serve metrics on a dedicated port: --listen-metrics-urls http://0.0.0.0:2381.
 
-# Where alerts go:
+# To send alerts to Alertmanager:
 # alerting:
 #   alertmanagers:
 #     - static_configs: [{targets: ["127.0.0.1:9093"]}]

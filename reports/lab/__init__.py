@@ -1,1 +1,1 @@
-"""The lab: somebody writes Raft and sees where it breaks."""
+"""The Raft lab: test a student's Raft implementation and explain its failures."""

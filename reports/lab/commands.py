@@ -1,4 +1,4 @@
-"""``tercet lab``: write Raft, and see where it breaks."""
+"""``tercet lab``: implement Raft and test it under fault injection."""
 
 from __future__ import annotations
 
@@ -25,28 +25,28 @@ __all__ = ["lab"]
 
 
 _DIFFERS = """
-The same run did not fail again: your server does not always do the same. Clocks, chance and whatever several
-servers share, such as a list outside the class, must not decide what it does."""
+The failure did not reproduce: your server is not deterministic. Its behavior must not depend on the clock,
+on randomness, or on state shared between servers, such as a list outside the class."""
 
 
 @click.group("lab")
 def lab() -> None:
-    """Write Raft yourself, and have it broken until it holds.
+    """Implement Raft yourself and test it under fault injection.
 
-    You write a server as a subclass of tercet.lab.Server: what it does when somebody asks for its vote, when
-    entries come, when its clock has run out. Clusters of it are played with cuts, crashes and a bad network,
-    and the properties of Raft are looked at after every step. The shortest run that breaks one is shown.
+    Subclass tercet.lab.Server and write the handlers for RequestVote, AppendEntries and the timeouts. The lab
+    simulates clusters of your server with partitions, crashes and an unreliable network, and checks Raft's
+    safety properties after every step. It shows the shortest failing run that it finds.
     """
 
 
-@lab.command("new", short_help="Begin a server.")
+@lab.command("new", short_help="Create a server skeleton.")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False), default="raft.py")
 def new_command(file: Path) -> None:
-    """Write a server that does nothing yet to FILE, raft.py without one."""
+    """Write a server skeleton with empty handlers to FILE (default: raft.py)."""
     skeleton = (resources.files(__package__) / "skeleton.txt").read_text("utf-8")
     with file.open("x", encoding="utf-8") as new:
         new.write(skeleton.replace("raft.py", str(file)))
-    click.echo(f"{file}: the methods are there, and do nothing yet. When some do: tercet lab check {file}")
+    click.echo(f"Created {file}. Implement the handlers, then run: tercet lab check {file}")
 
 
 def _part(context: click.Context, _: click.Parameter, value: str | None) -> Part | None:
@@ -58,23 +58,26 @@ def _part(context: click.Context, _: click.Parameter, value: str | None) -> Part
     raise click.BadParameter(no_such("part", value, [part.name for part in PARTS]))
 
 
-@lab.command("check", short_help="Play it, and show what breaks it.")
+@lab.command("check", short_help="Test a server and show a failing run.")
 @click.argument(
     "files", nargs=-1, required=True, type=click.Path(path_type=Path, dir_okay=False), metavar="FILE..."
 )
-@click.option("--part", "only", callback=_part, help="Only this one, by name or number.")
-@click.option("--runs", type=click.IntRange(min=1), default=200, show_default=True, help="Of each part.")
-@click.option("--brief", is_flag=True, help="One line a file and no page: for a whole class.")
+@click.option("--part", "only", callback=_part, help="Run only this part, given by name or number.")
+@click.option(
+    "--runs", type=click.IntRange(min=1), default=200, show_default=True, help="Number of runs per part."
+)
+@click.option("--brief", is_flag=True, help="Print one line per file and write no HTML page (for grading).")
 def check_command(files: tuple[Path, ...], only: Part | None, runs: int, brief: bool) -> None:
-    """Play clusters of the server in FILE, part by part, and show what breaks it.
+    """Test the server in FILE in simulated clusters, one part at a time.
 
-    The shortest run found that breaks it is written as a page beside FILE, to step forward and back in. What
-    the server prints is there, too. FILE is run as any program is: look before you run somebody else's.
+    The shortest failing run found is written as an HTML page next to FILE. The page lets you step through the
+    run and includes the server's printed output. FILE is executed with your privileges: review untrusted code
+    first.
 
-    Exit code 0: every part holds; 1: one does not; 2: not run.
+    Exit code: 0 if all parts pass, 1 if a part fails, 2 if the file could not be run.
     """
     status = 0
-    sys.stdin = io.StringIO()  # nobody answers a server that asks
+    sys.stdin = io.StringIO()  # input() raises EOFError instead of blocking
     for file in files:
         try:
             written = load_server(file)
@@ -89,13 +92,13 @@ def check_command(files: tuple[Path, ...], only: Part | None, runs: int, brief: 
 
 
 def _grade(file: Path, written: WrittenServer, parts: Sequence[Part], runs: int) -> bool:
-    """One line for a teacher."""
+    """Print a one-line result. Return True if all parts pass."""
     for done, part in enumerate(parts):
         failure = look(part, written, runs)
         if failure is not None:
-            click.echo(f"{file}: {done} of {len(parts)} parts hold; {part.name}: {headline(failure.rule)}")
+            click.echo(f"{file}: {done} of {len(parts)} parts passed; {part.name}: {headline(failure.rule)}")
             return False
-    click.echo(f"{file}: {len(parts)} of {len(parts)} parts hold")
+    click.echo(f"{file}: {len(parts)} of {len(parts)} parts passed")
     return True
 
 
@@ -105,23 +108,23 @@ def _check(file: Path, written: WrittenServer, parts: Sequence[Part], runs: int)
         if failure is not None:
             _show(file, part, written, failure)
             return False
-        click.echo(f"{part.name}: {runs} runs, and always {part.title}")
-    click.echo("This is Raft." if parts[-1] is PARTS[-1] else "The next part is waiting.")
+        click.echo(f"{part.name}: {runs} runs passed ({part.title})")
+    click.echo("Passed. This is Raft." if parts[-1] is PARTS[-1] else "Passed. Continue with the next part.")
     return True
 
 
 def _played(part: Part, written: WrittenServer, runs: int) -> SearchResult | None:
-    """Look for a failure, with a bar on a terminal."""
+    """Search for a failing run. Show a progress bar if stderr is a terminal."""
     quiet = not sys.stderr.isatty()
     with click.progressbar(length=runs, label=part.name, file=sys.stderr, hidden=quiet) as bar:
         return look(part, written, runs, lambda _: bar.update(1))
 
 
 def _show(file: Path, part: Part, written: WrittenServer, failure: SearchResult) -> None:
-    """Shrink a failure, tell it, and write its page."""
+    """Shrink a failing run, print its explanation and write its HTML page."""
     always = True
     if sys.stderr.isatty():
-        click.echo("looking for the shortest run that shows it ...", err=True)
+        click.echo("shrinking the failing run ...", err=True)
     try:
         failure = shortest(part, written, failure)
     except ValueError:
@@ -132,4 +135,4 @@ def _show(file: Path, part: Part, written: WrittenServer, failure: SearchResult)
     if not always:
         click.echo(_DIFFERS)
     play = play_of(trace, title=headline(failure.rule))
-    click.echo(f"\nStep through it: {export_page([play], file.with_suffix('.html'), 'none')}")
+    click.echo(f"\nStep through the run: {export_page([play], file.with_suffix('.html'), 'none')}")

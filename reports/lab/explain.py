@@ -1,4 +1,4 @@
-"""What a run that failed means to somebody who writes Raft, in words for a terminal."""
+"""Explain a failed lab run as terminal text."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ _LAST_STEPS: Final = 16
 
 
 def headline(rule: str) -> str:
-    """What has happened, in a few words."""
+    """Return a one-line description of a violation of ``rule``."""
     return _hints()[rule][0]
 
 
 def story(failure: SearchResult, trace: Trace) -> str:
-    """What has happened, how it came, and what to ask oneself."""
+    """Return the violation, the steps that led to it, and a debugging hint."""
     happened, source, hint = _hints()[failure.rule]
-    steps = list(lines_of(trace))[:-1]  # the last one says what is said above
+    steps = list(lines_of(trace))[:-1]  # the last step repeats the violation
     shown = steps[-_LAST_STEPS:]
     lines = [f"{happened}.", f"  {failure.text}", ""]
-    lines += [f"The last {len(shown)} of {len(steps)} steps:" if len(shown) < len(steps) else "How it came:"]
+    lines += [f"Last {len(shown)} of {len(steps)} steps:" if len(shown) < len(steps) else "Steps:"]
     lines += shown
     if hint:
         place = f"section {source}" if source[0].isdigit() else source

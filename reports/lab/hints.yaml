@@ -1,69 +1,69 @@
-# What a broken rule means to somebody who writes Raft: what happened, where the paper is about it, and what to ask oneself.
+# For each violated rule: the headline, the section of the Raft paper, and a debugging hint.
 election safety:
-  - Two servers lead in one term
+  - Two servers are leader in the same term
   - "5.2"
-  - Who gave two votes in that term? A server votes once in a term, and must know that after a crash, too. A candidate counts only votes that it was given in its present term.
+  - Which server granted two votes in that term? A server votes once per term, and voted_for must survive a crash. A candidate counts only votes from its current term.
 leader completeness:
-  - A leader lacks an entry that was committed
+  - A leader is missing a committed entry
   - "5.4"
-  - Two things keep such a server from winning. Who voted for it, and whose log was the better one? And was the entry committed by counting it in a term that was not its own (figure 8)?
+  - Two rules prevent this. Did each voter check that the candidate's log was at least as up-to-date as its own? Was an entry from a previous term committed by counting replicas (figure 8)?
 state machine safety:
-  - Two servers carry out different commands at the same place
+  - Two servers applied different commands at the same index
   - "5.4"
-  - Somebody took an entry for committed that was not. A follower knows only what its log has in common with the leader's; a leader may count only entries of its own term (figure 8).
+  - A server treated an uncommitted entry as committed. A follower may commit only entries known to match the leader's log. A leader may count replicas only for entries from its current term (figure 8).
 log matching:
-  - Two logs agree at one entry, but not in what it is or what comes before it
+  - Two logs share an index and term but differ at or before that entry
   - "5.3"
-  - Before a follower adds entries it must hold the very entry that comes before them, with its index and its term.
+  - Before a follower appends entries, its log must contain an entry at prev_log_index whose term is prev_log_term.
 commit undone:
-  - A server removes or replaces an entry that it knows to be committed
+  - A server removed or replaced an entry that it knew was committed
   - "5.3"
-  - Who made it do so? A leader of an earlier term is refused, and only entries that differ from the leader's are replaced, with those after them.
+  - Which request caused this? Reject AppendEntries from an earlier term. Truncate the log only from the first entry that conflicts with the leader's.
 log order:
-  - In a log, the terms go back
+  - The terms in a log decrease
   - "5.1"
-  - Who sent that entry, and in which term? What an earlier term has to say is refused.
+  - Which server sent that entry, and in which term? Reject requests from an earlier term.
 stable leader:
-  - A leader is replaced although everybody hears it
+  - A leader was replaced although all servers received its heartbeats
   - "5.2"
-  - Whoever hears from the leader of its term follows it, and waits for a whole election timeout again.
+  - On AppendEntries from the leader of the current term, a server becomes a follower and resets its election timer.
 leader append-only:
-  - A leader has changed or removed entries of its own log
+  - A leader overwrote or deleted entries in its own log
   - "5.3"
-  - Only followers give way. Whom does this server believe, in which term?
+  - Only followers truncate their logs. Which request did this server accept, and from which term?
 match index:
-  - A leader believes that somebody has its log up to a place where that is not so
+  - A leader's match_index for a follower is beyond the entries that match
   - "5.3"
-  - A follower answers how far its log is known to be as the leader's, not how long it is. An entry that is already there may be an old one. Answers to earlier terms do not count. What save() was not called for is not in a log.
+  - A follower reports the last index known to match the leader's log, not the length of its log, because existing entries may be stale. Ignore replies from earlier terms. An entry is in the log only after save().
 joint safety:
-  - A leader took an entry for committed that no majority holds
+  - A leader committed an entry that is not stored on a majority
   - "5.3"
-  - Count the servers whose match_index is that far, and yourself.
+  - Count the servers whose match_index is at least that index, plus the leader itself.
 commit beyond log:
-  - A server takes entries for committed that it has not on its disk
+  - A server's commit_index is beyond the end of its persisted log
   - "5.3"
-  - See the last lines of AppendEntries in figure 2. The leader may be further than you are. What save() was not called for is not in a log.
+  - See the last step of AppendEntries in figure 2. leader_commit may be beyond the follower's last entry. An entry is in the log only after save().
 commit index:
-  - A server takes back what was committed
+  - A server decreased its commit_index
   - "5.3"
-  - Messages may overtake each other; commit_index only grows.
+  - Messages can be reordered, but commit_index must increase monotonically.
 term:
-  - A server went back to an earlier term
+  - A server decreased its current_term
   - "5.1"
-  - Terms only grow. A message of an earlier term is answered with the present one.
+  - Terms increase monotonically. Reply to a request from an earlier term with the current term.
 liveness:
-  - The servers do not get on, although a majority is well and hears each other
+  - "Liveness violation: no progress although a quorum is connected"
   - 5.2 or 5.3
-  - Look at the end of the page. Is there a leader? If not, who stands for election, who answers, and what stops the answer? If there is, how far does a client's command come, and what raises commit_index?
+  - Look at the last steps in the HTML page. If there is no leader, which servers send RequestVote, and why do they not get a majority? If there is a leader, how far is a client's command replicated, and what advances commit_index?
 storm:
-  - The servers answer each other without end, more and more
+  - "Message storm: the number of messages grows without bound"
   - "5.3"
-  - Somebody sends the same again at once although nothing has changed, and each heartbeat begins another such round. What is different when a message was refused?
+  - A server immediately resends an unchanged request, and each heartbeat starts another such loop. What must change after a rejected AppendEntries?
 promise before disk:
-  - A server gives its word before it has saved what it says
+  - A server sent a message before persisting the state that it depends on
   - figure 2
-  - Call save() before send(). If the power fails in between, it must still know what it has promised.
+  - Call save() before send(). Otherwise a crash between the two loses state that other servers rely on.
 exception:
-  - Your program has raised an error
+  - Your server raised an exception
   - ""
   - ""

@@ -1,4 +1,4 @@
-"""Finds the server in somebody's file."""
+"""Load a student's ``Server`` subclass from a Python file."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ __all__ = ["BadProgram", "load_server"]
 
 
 class BadProgram(Exception):
-    """A file has no server that could be tried; the text says why."""
+    """The file does not define a usable server. The message gives the reason."""
 
 
 def load_server(file: Path) -> type[Server]:
-    """Run ``file`` and return the one subclass of ``Server`` that it makes and does not build upon.
+    """Execute ``file`` and return the single most-derived ``Server`` subclass that it defines.
 
-    Its folder is searched for what it imports.
+    The file's directory is added to ``sys.path``.
 
     Raises:
-        BadProgram: there is none, there are several, or the program fails.
-        OSError: the file cannot be read.
+        BadProgram: The file defines no server or several, or raises an exception.
+        OSError: The file cannot be read.
     """
     source = file.read_bytes()
     spec = spec_from_file_location(file.stem, file)
     if spec is None:
-        raise BadProgram("a Python program is wanted, whose name ends in .py")
+        raise BadProgram("expected a Python file whose name ends in .py")
     module = module_from_spec(spec)
     sys.path.insert(0, str(file.resolve().parent))
     sys.modules[file.stem] = module
     try:
         exec(compile(source, file, "exec"), module.__dict__)
     except (Exception, SystemExit) as error:
-        raise BadProgram(f"the program fails before it begins\n{_lines(error)}") from error
+        raise BadProgram(f"the file raised an exception on import\n{_lines(error)}") from error
     made = [
         each for each in vars(module).values()
         if isinstance(each, type) and issubclass(each, Server) and each.__module__ == module.__name__
@@ -43,14 +43,14 @@ def load_server(file: Path) -> type[Server]:
     last = [each for each in dict.fromkeys(made) if not any(each in other.__mro__[1:] for other in made)]
     if len(last) == 1:
         if last[0].__init__ is not Server.__init__:
-            raise BadProgram("what its __init__ does belongs into on_start: it is called after a crash, too")
+            raise BadProgram("do not override __init__; use on_start, which is also called after a crash")
         return last[0]
     if not last:
-        raise BadProgram("there is no class Raft(Server) in it; tercet lab new begins one")
-    raise BadProgram(f"leave one server in it, not {' and '.join(each.__name__ for each in last)}")
+        raise BadProgram("no Server subclass found; create one with tercet lab new")
+    raise BadProgram(f"expected one Server subclass, found {' and '.join(each.__name__ for each in last)}")
 
 
 def _lines(error: BaseException) -> str:
-    """The error as Python shows it, from the program's first line on."""
+    """Format the traceback, starting at the first frame in the student's file."""
     trace = error.__traceback__
     return "".join(traceback.format_exception(type(error), error, trace and trace.tb_next)).rstrip()

@@ -1,1 +1,1 @@
-"""Lessons: Raft taught by running the real thing. ``course/`` holds them, one file each."""
+"""Raft lessons that run on the production core. ``course/`` has one YAML file per lesson."""

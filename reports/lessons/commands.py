@@ -20,52 +20,54 @@ from .text import paragraphs
 
 __all__ = ["lesson"]
 
-TITLE: Final = {"en": "Raft, by running it", "zh": "在运行中学习 Raft"}
+TITLE: Final = {"en": "Learn Raft by running it", "zh": "在运行中学习 Raft"}
 
 _names = click.argument("names", nargs=-1, metavar="[LESSON]...")
 
 
 def _speak(context: click.Context, _: click.Parameter, value: str | None) -> str | None:
-    context.meta["language"] = value  # for a --help that follows
+    context.meta["language"] = value  # used by a later --help
     return value
 
 
 _language = click.option(
     "--language", type=click.Choice(LANGUAGES), is_eager=True, callback=_speak,
-    help="Default: the browser's, or the terminal's.",
+    help="Display language. Default: the language of the browser or terminal.",
 )  # fmt: skip
 
 
 @click.group("lesson", cls=LocalizedGroup)
 def lesson() -> None:
-    """Learn and teach Raft by running the real thing.
+    """Learn and teach Raft by running a real implementation.
 
-    Each lesson is a play of the shipped core, in a page that steps forward and back. At any step, click a
-    member, a message or a link and ask what if. LESSON is a name or a number of tercet lesson list, or a file
-    of your own (docs/teaching.md says how to write one).
+    Each lesson is a run of the production Raft core that you can step through in a browser. At any step,
+    click a member, a message or a link to explore a what-if branch. LESSON is a name or number from tercet
+    lesson list, or your own file (see docs/teaching.md for the format).
     """
 
 
-@lesson.command("list", short_help="The course, in order.")
+@lesson.command("list", short_help="List the lessons.")
 @_language
 def list_command(language: str | None) -> None:
-    """Print the lessons in the order of the course."""
+    """List the lessons in course order."""
     lessons = course()
     spoken = language or terminal_language()
     width = max(len(each.name) for each in lessons)
     for number, each in enumerate(lessons, 1):
         title, about = in_language(each.title, spoken), in_language(each.about, spoken)
         click.echo(f"{number:3d}  {each.name:{width}}  {title}\n{'':{width + 7}}{about}")
-    click.echo("\ntercet lesson play NAME opens one, tercet lesson play all of them")
+    click.echo("\nOpen one lesson with tercet lesson play NAME, or all with tercet lesson play.")
 
 
 @lesson.command("play", short_help="Open lessons in the browser.")
 @_names
 @_language
-@click.option("--port", type=click.IntRange(0, 65535), default=0, help="Default: a free one.")
-@click.option("--no-browser", is_flag=True, help="Only say where the page is.")
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=0, help="Port to listen on. Default: a free port."
+)
+@click.option("--no-browser", is_flag=True, help="Print the URL without opening a browser.")
 def play_command(names: tuple[str, ...], language: str | None, port: int, no_browser: bool) -> None:
-    """Open lessons in the browser; without a name the whole course."""
+    """Open lessons in the browser (default: the whole course)."""
     played = [_played(each) for each in _chosen(names)]
     plays = [play_view(each) for each in played]
     traces = {each.lesson.name: each.trace for each in played}
@@ -80,7 +82,7 @@ def play_command(names: tuple[str, ...], language: str | None, port: int, no_bro
 @_names
 @_language
 def show_command(names: tuple[str, ...], language: str | None) -> None:
-    """Print lessons as text, for a terminal, a screen reader or paper; without a name the whole course."""
+    """Print lessons as text for a terminal, a screen reader or paper (default: the whole course)."""
     from rich.console import Console
     from rich.text import Text
 
@@ -93,27 +95,27 @@ def show_command(names: tuple[str, ...], language: str | None) -> None:
                 click.echo((" " * len(mark) if place else mark) + line.plain.rstrip())
 
 
-@lesson.command("check", short_help="Play a lesson of your own and say what is wrong.")
+@lesson.command("check", short_help="Validate a lesson file.")
 @click.argument("names", nargs=-1, required=True, metavar="LESSON...")
 def check_command(names: tuple[str, ...]) -> None:
-    """Play lessons without showing them: every command must work, and what is expected must be so."""
+    """Run lessons without displaying them. Every command must succeed and every expectation must hold."""
     for each in _chosen(names):
         played = _played(each)
         click.echo(f"{each.name}: {len(each.scenes)} scenes, {len(played.trace.records)} steps, as expected")
 
 
-@lesson.command("export", short_help="Write lessons as one page for a room without a network.")
+@lesson.command("export", short_help="Export lessons as an offline HTML page.")
 @_names
-@click.option("--all", "everything", is_flag=True, help="The whole course.")
-@click.option("-o", "--output", type=OutputFile(), help="Default: the lesson's name and .html.")
+@click.option("--all", "everything", is_flag=True, help="Export the whole course.")
+@click.option("-o", "--output", type=OutputFile(), help="Output file. Default: the lesson's name plus .html.")
 @core_option("beside")
 @_language
 def export_command(
     names: tuple[str, ...], everything: bool, output: Path | None, core: str, language: str | None
 ) -> None:
-    """Write lessons as one page that needs no network, no server and no installation."""
+    """Export lessons as one HTML page that needs no network, server or installation."""
     if not names and not everything:
-        raise click.UsageError("name lessons, or take --all")
+        raise click.UsageError("specify at least one lesson, or use --all")
     chosen = _chosen(() if everything else names)
     target = output or Path("raft-course.html" if everything else f"{chosen[0].name}.html")
     plays = [play_view(_played(each)) for each in chosen]
@@ -124,7 +126,7 @@ def export_command(
 
 
 def _chosen(names: tuple[str, ...]) -> tuple[Lesson, ...]:
-    """The lessons of those names; all when there is none."""
+    """Load the named lessons, or the whole course if ``names`` is empty."""
     return tuple(map(_load, names)) or course()
 
 

@@ -1,6 +1,6 @@
-"""A lesson as its author writes it: a YAML file of scenes, each with commands, a caption, perhaps a question.
+"""The lesson file format: a YAML list of scenes, each with commands, a caption and an optional question.
 
-A text is a string, or one string for each language.
+Every text field is a string or a mapping from language to string.
 """
 
 from __future__ import annotations
@@ -20,77 +20,77 @@ __all__ = [
 
 
 class _Loader(yaml.BaseLoader):
-    """Takes every value as the text that it is written as: an answer may be 2, or no."""
+    """A YAML loader that keeps every scalar as a string, so that ``2`` and ``no`` are valid answers."""
 
 
 def in_language(words: Words, language: str = "en") -> str:
-    """A text in that language, or in the first that it has."""
+    """Return the text in ``language``, falling back to its first language."""
     if isinstance(words, str):
         return words
     return words.get(language) or next(iter(words.values()), "")
 
 
-_GUIDE = "docs/teaching.md shows the format"
+_GUIDE = "see docs/teaching.md for the format"
 
 
 class BadLesson(ValueError):
-    """The file is no lesson, or one that cannot be played; the message says what to change."""
+    """The lesson is malformed or cannot be run. The message says what to change."""
 
 
 class Scene(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A few steps with what is said about them."""
+    """A group of steps with one caption."""
 
-    chapter: Words = ""  # begins one of that name
-    say: Words = ""  # the caption, from the scene's first step to its last
-    do: str | tuple[str, ...] = ""  # commands of a transcript, one a line; perhaps in several parts
-    quiet: bool = False  # what happens is not shown step by step, only what came of it
-    expect: str = ""  # what is true after it, a member a line: "1: leader term=2"
-    ask: Words = ""  # a question, put before anything happens
+    chapter: Words = ""  # starts a chapter with this title
+    say: Words = ""  # caption, shown for all steps of the scene
+    do: str | tuple[str, ...] = ""  # transcript commands, one per line; a tuple is concatenated
+    quiet: bool = False  # show only the resulting state, not each step
+    expect: str = ""  # expected state after the scene, one member per line: "1: leader term=2"
+    ask: Words = ""  # question, shown before the commands run
     right: Words = ""
     wrong: tuple[Words, ...] = ()
-    because: Words = ""  # shown with the answer
+    because: Words = ""  # explanation, shown with the answer
 
 
 class Lesson(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One file."""
+    """The contents of a lesson file."""
 
     title: Words
-    about: Words  # a sentence for the list of lessons
-    source: str = ""  # where to read on, e.g. "Raft 5.2"
+    about: Words  # one-sentence summary for the lesson list
+    source: str = ""  # further reading, e.g. "Raft 5.2"
     scenes: tuple[Scene, ...]
-    notes: Words = ""  # for the speaker
+    notes: Words = ""  # speaker notes
     exercises: tuple[Words, ...] = ()
-    name: str = ""  # how it is called on the command line; of the file
+    name: str = ""  # name on the command line; defaults to the file name
 
 
 def parse_lesson(text: str, name: str = "") -> Lesson:
-    """Read a lesson from the text of its file.
+    """Parse and validate the text of a lesson file.
 
     Raises:
-        BadLesson: it is none; the message names the place and what belongs there.
+        BadLesson: The lesson is malformed. The message gives the location and what was expected.
     """
     try:
         found = msgspec.convert(yaml.load(text, _Loader), Lesson, strict=False)
     except yaml.MarkedYAMLError as problem:
         line = problem.problem_mark.line + 1 if problem.problem_mark else 1
-        raise BadLesson(f"no lesson: line {line} is no YAML, {problem.problem}; {_GUIDE}") from None
+        raise BadLesson(f"invalid lesson: YAML error on line {line}, {problem.problem}; {_GUIDE}") from None
     except (yaml.YAMLError, msgspec.ValidationError) as problem:
-        raise BadLesson(f"no lesson: {problem}; {_GUIDE}") from None
+        raise BadLesson(f"invalid lesson: {problem}; {_GUIDE}") from None
     for number, scene in enumerate(found.scenes, 1):
         if scene.ask and not (scene.right and scene.wrong):
-            raise BadLesson(f"the question of scene {number} needs a `right` answer and `wrong` ones")
+            raise BadLesson(f"the question in scene {number} needs a `right` answer and `wrong` answers")
         if (scene.right or scene.wrong or scene.because) and not scene.ask:
-            raise BadLesson(f"scene {number} has answers, but does not `ask` anything")
+            raise BadLesson(f"scene {number} has answers but no `ask` field")
     if not any(scene.do for scene in found.scenes):
-        raise BadLesson("nothing happens: no scene has commands to `do`, such as `cluster 1 2 3`")
+        raise BadLesson("no scene has a `do` field; add commands such as `cluster 1 2 3`")
     return msgspec.structs.replace(found, name=found.name or name)
 
 
 def load_lesson(name: str) -> Lesson:
-    """A lesson of the course by its name or number, or one in a file.
+    """Load a built-in lesson by name or number, or a lesson file by path.
 
     Raises:
-        BadLesson: there is none, or the file is no lesson.
+        BadLesson: The lesson does not exist or is malformed.
     """
     lessons = course()
     for number, lesson in enumerate(lessons, 1):
@@ -98,22 +98,22 @@ def load_lesson(name: str) -> Lesson:
             return lesson
     path = Path(name)
     if path.suffix in (".yaml", ".yml") and not path.exists():
-        raise BadLesson("there is no such file")
+        raise BadLesson("no such file")
     if not path.is_file():
         raise BadLesson(no_such("lesson", name, (*(lesson.name for lesson in lessons), "your own FILE.yaml")))
     try:
         return parse_lesson(path.read_text(encoding="utf-8"), path.stem)
     except UnicodeDecodeError:
-        raise BadLesson(f"{name} is no text; a lesson is a YAML file") from None
+        raise BadLesson(f"{name} is not UTF-8 text; a lesson must be a YAML file") from None
 
 
 def course() -> tuple[Lesson, ...]:
-    """All lessons that come with the program, in the order of the course."""
+    """Return the built-in lessons in course order."""
     folder = resources.files(__package__) / "course"
     files = sorted((file for file in folder.iterdir() if file.name.endswith(".yaml")), key=lambda f: f.name)
     return tuple(parse_lesson(file.read_text("utf-8"), _name(file.name)) for file in files)
 
 
 def _name(file: str) -> str:
-    """``03-split-vote.yaml`` is ``split-vote``."""
+    """Return the lesson name for a file name: ``03-split-vote.yaml`` becomes ``split-vote``."""
     return file.removesuffix(".yaml").partition("-")[2]

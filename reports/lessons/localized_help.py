@@ -1,4 +1,4 @@
-"""Help pages in the reader's language: ``help.zh.yaml`` has every text, by the English one."""
+"""Localized ``--help`` output. ``help.zh.yaml`` maps each English help text to Chinese."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["LocalizedCommand", "LocalizedGroup", "terminal_language", "translate
 
 
 def terminal_language() -> str:
-    """What the terminal speaks, of the languages that we have."""
+    """Return the supported language that matches the terminal's locale."""
     spoken = next(filter(None, map(os.environ.get, ("LC_ALL", "LC_MESSAGES", "LANG"))), "")
     return "zh" if spoken.startswith("zh") else "en"
 
@@ -28,17 +28,17 @@ def _texts() -> dict[str, str]:
 
 
 def translated(text: str | None, language: str) -> str | None:
-    """A help text in that language, or as it is; line breaks do not count."""
+    """Translate a help text, ignoring line breaks. Return it unchanged if it has no translation."""
     if not text or language == "en":
         return text
     return _texts().get(" ".join(inspect.cleandoc(text).split()), text)
 
 
 class LocalizedCommand(click.Command):
-    """A command whose help speaks the terminal's language, or that of a ``--language`` before ``--help``."""
+    """A command whose help uses the terminal's language, or a ``--language`` given before ``--help``."""
 
     def get_help(self, ctx: click.Context) -> str:
-        """The help page."""
+        """Return the translated help page."""
         language = ctx.meta.get("language") or terminal_language()
         page = super(LocalizedCommand, _spoken(self, language)).get_help(ctx)
         for english in ("Usage:", "Options:", "Commands:", "Show this message and exit."):
@@ -47,13 +47,13 @@ class LocalizedCommand(click.Command):
 
 
 class LocalizedGroup(LocalizedCommand, click.Group):
-    """The same for a group of commands."""
+    """A command group with localized help."""
 
     command_class = LocalizedCommand
 
 
 def _spoken(command: Any, language: str) -> Any:
-    """A copy with all texts in that language."""
+    """Return a copy of ``command`` with all help texts translated."""
     made = copy(command)
     made.help = translated(command.help, language)
     made.short_help = translated(command.short_help, language)

@@ -1,4 +1,4 @@
-"""A lesson played through the shipped core: a trace, and which of its steps each scene shows."""
+"""Run a lesson on the production Raft core, recording a trace and the steps that each scene shows."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["LessonRun", "Span", "play_lesson", "play_view"]
 
 
 class Span(msgspec.Struct, frozen=True):
-    """The records of one scene: from ``first`` to before ``end``; those in ``quiet`` are not shown singly."""
+    """The records ``[first, end)`` of one scene. The ranges in ``quiet`` are not shown step by step."""
 
     first: int
     end: int
@@ -28,18 +28,18 @@ class Span(msgspec.Struct, frozen=True):
 
 
 class LessonRun(msgspec.Struct, frozen=True):
-    """What came of a lesson."""
+    """The result of running a lesson."""
 
     lesson: Lesson
     trace: Trace
-    spans: tuple[Span, ...]  # one for each scene
+    spans: tuple[Span, ...]  # one per scene
 
 
 def play_lesson(lesson: Lesson) -> LessonRun:
-    """Run all scenes.
+    """Run all scenes and check their expectations.
 
     Raises:
-        BadLesson: a command cannot be done, or what a scene expects is not so.
+        BadLesson: A command failed or an expectation does not hold.
     """
     transcript = Transcript(InteractionEnv(watch=True), without)
     spans = []
@@ -77,20 +77,20 @@ def _commands(text: str) -> Iterator[str]:
 
 
 def _unlike(transcript: Transcript, scene: Scene) -> Iterator[str]:
-    """What the scene expects and is not so."""
+    """Yield a message for each expectation of the scene that does not hold."""
     now = {line.partition(":")[0]: line for line in transcript.run(["state"]).splitlines()}
     for line in _commands(scene.expect):
         member, _, words = line.partition(":")
-        found = now.get(member.strip().removeprefix("n"), "nobody has that number")
+        found = now.get(member.strip().removeprefix("n"), "no such member")
         if member == "broken":
             found = transcript.room.broken or "nothing"
         missing = [word for word in words.split() if word not in found.split()]
         if missing:
-            yield f"expected {line!r}, but it is {found!r}"
+            yield f"expected {line!r}, got {found!r}"
 
 
 def play_view(played: LessonRun) -> Play:
-    """A lesson as the player takes it."""
+    """Convert a lesson run to the player's input."""
     lesson, view = played.lesson, view_of(played.trace, title=in_language(played.lesson.title))
     pairs = zip(lesson.scenes, played.spans, strict=True)
     scenes = [_scene(scene, span, view.steps) for scene, span in pairs]
@@ -104,7 +104,7 @@ def _scene(scene: Scene, span: Span, steps: tuple[StepView, ...]) -> SceneView:
     stops = [step for step in range(span.first, span.end) if _shown(steps, step, span)]
     last, picture = span.end - 1, -1
     if not stops or any(first <= last < end for first, end in span.quiet):
-        stops.append(picture := last)  # what came of the scene; without commands it stays as it was
+        stops.append(picture := last)  # show the resulting state, which is unchanged without commands
     return SceneView(
         chapter=scene.chapter, say=scene.say, ask=scene.ask, answers=_answers(scene), because=scene.because,
         first=span.first, stops=tuple(stops), picture=picture,
@@ -112,14 +112,14 @@ def _scene(scene: Scene, span: Span, steps: tuple[StepView, ...]) -> SceneView:
 
 
 def _shown(steps: tuple[StepView, ...], at: int, span: Span) -> bool:
-    """Whether a step is worth a stop; of messages that are lost one after another the last is."""
+    """Return whether the player stops at a step. Of consecutive message losses, only the last is a stop."""
     if any(first <= at < end for first, end in span.quiet) or steps[at].weight < NEWS:
         return False
     return not (steps[at].kind == "lost" and at + 1 < span.end and steps[at + 1].kind == "lost")
 
 
 def _answers(scene: Scene) -> tuple[QuizAnswer, ...]:
-    """Right and wrong ones in an order that gives nothing away, the same every time."""
+    """Return the answers in a deterministic order that does not reveal the correct one."""
     if not scene.ask:
         return ()
     answers = [QuizAnswer(scene.right, True), *(QuizAnswer(words, False) for words in scene.wrong)]

@@ -1,4 +1,4 @@
-"""A lesson as text: for a terminal, a screen reader, or paper."""
+"""Render a lesson as plain text for a terminal, a screen reader or paper."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ _LETTERS = "abcdefgh"
 
 
 def paragraphs(play: Play, language: str) -> Iterator[tuple[str, str]]:
-    """A lesson's paragraphs, each with what stands before its first line: "" or a mark of a list.
+    """Yield the paragraphs of a lesson as (prefix, text). The prefix is "" or a list or heading marker.
 
-    A question comes with its answers, then what happens, then which answer was right. ("", "") is a gap.
+    A question is followed by its choices, the steps of the scene, and the correct answer. ("", "") is a blank
+    line.
     """
 
     def spoken(words: Words) -> str:
@@ -48,7 +49,7 @@ def paragraphs(play: Play, language: str) -> Iterator[tuple[str, str]]:
 
 
 def _steps(play: Play, scene: SceneView, language: str) -> Iterator[str]:
-    """What happens in a scene, a sentence for each step that the player stops at."""
+    """Yield one sentence for each step of the scene at which the player stops."""
     for stop in scene.stops:
         if stop != scene.picture:
             step = play.view.steps[stop]

@@ -1,4 +1,4 @@
-"""Pages written to be carried away: with or without the core that answers "what if?" in a browser alone."""
+"""Export standalone player pages, optionally with the in-browser core for what-if branches."""
 
 from __future__ import annotations
 
@@ -18,23 +18,24 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def core_option(default: str) -> Callable[[F], F]:
-    """The option ``--core`` of commands that export pages."""
+    """Return the ``--core`` option for commands that export pages."""
     return click.option(
         "--core", type=click.Choice(["beside", "inside", "none"]), default=default, show_default=True,
-        help='What answers "what if?" in a browser alone, 9 MB: in a file beside the page, in it, or not.',
+        help="Where to put the in-browser Raft core (9 MB) for what-if branches: beside the page, "
+            "inside it, or none.",
     )  # fmt: skip
 
 
 def export_page(
     plays: Sequence[Play], target: Path, core: str, *, title: Words = "", language: str = ""
 ) -> str:
-    """Write plays as one page, and the core where the option says.
+    """Write ``plays`` as one page, and place the in-browser core as ``core`` specifies.
 
     Returns:
-        What was written, in words.
+        A message that names the files written.
 
     Raises:
-        OSError: a file cannot be written.
+        OSError: A file cannot be written.
     """
     script = "" if core == "none" else _core()
     beside = target.with_suffix(".core.js") if script and core == "beside" else None
@@ -46,17 +47,17 @@ def export_page(
     if beside is None:
         return str(target)
     beside.write_text(script, encoding="utf-8")
-    return f"{target} and {beside}: keep them together"
+    return f"{target} and {beside} (keep both in the same directory)"
 
 
 def _core() -> str:
-    """The core for browsers; "" with a word of explanation when it cannot be had."""
+    """Return the script of the in-browser core. Print a warning and return "" if it is unavailable."""
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tercet" / "browser"
     try:
         if not folder.is_dir():
-            click.echo("fetching Python for browsers, 7 MB, once ...", err=True)
+            click.echo("downloading Pyodide (7 MB, first time only) ...", err=True)
         fetch_parts(folder)
     except PyodideMissing as problem:
-        click.echo(f'{problem}; the page is written without "what if?", as with --core none', err=True)
+        click.echo(f"{problem}; writing the page without what-if support, as with --core none", err=True)
         return ""
     return core_script(folder)

@@ -1,7 +1,7 @@
-"""The player for members that run: their recordings as a page, and as what keeps that page up to date.
+"""The player for running members: renders their recordings as a page and as updates to that page.
 
-A recording begins in the middle of a member's life. Its first step (sequence 0) says what was true there,
-which is shown as such and not as something that happened.
+A recording starts while the member is already running. Its first step (sequence 0) is a checkpoint of the
+member's state, and is displayed as state rather than as an event.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from .page import Play, render_page
 
 __all__ = ["LivePlayer"]
 
-_TITLE = "What the members did"
-#: A recording with gaps is nothing that the core could go on from.
+_TITLE = "Live Raft trace"
+#: Hides the what-if controls: the core cannot resume from a recording with gaps.
 _NO_QUESTIONS = "<style>#what-if, #pop { display: none !important }</style>"
-_BEGINS = "was already running when this recording begins"
-_GOES_ON = "did more than could be kept; from here on all of it again"
+_BEGINS = "already running when the recording started"
+_GOES_ON = "some steps were dropped; the recording resumes here"
 
 
 class LivePlayer:
-    """What a console needs to show traces (``net.server.console.live_trace.Player``)."""
+    """Renders traces for the web console. Implements ``net.server.console.live_trace.Player``."""
 
     def page(self, trace: Trace) -> bytes:
-        """A whole page, in UTF-8."""
+        """Return the complete page as UTF-8."""
         play = Play(name="live", title=_TITLE, view=live_view(trace), trace="")
         return render_page([play]).replace("</head>", f"{_NO_QUESTIONS}</head>", 1).encode()
 
     def view(self, trace: Trace) -> bytes:
-        """What ``tercet.show`` takes in such a page, as JSON."""
+        """Return the JSON argument for the page's ``tercet.show``."""
         return msgspec.json.encode(live_view(trace))
 
 
 def live_view(trace: Trace) -> View:
-    """The view of a recording; where it begins, or goes on after a gap, nothing happened."""
+    """Return the view of a recording. Checkpoints (at the start and after gaps) are not shown as events."""
     view = view_of(trace, title=_TITLE)
     steps, begun = list(view.steps), set[int]()
     for place, record in enumerate(trace.records):
@@ -47,7 +47,7 @@ def live_view(trace: Trace) -> View:
 
 
 def _truth(step: StepView, record: Step, title: str) -> StepView:
-    """What was true, shown as such; the log's beginning there is no snapshot that was loaded."""
+    """Rewrite a checkpoint step so that its log prefix does not appear as an installed snapshot."""
     hard = record.effects.hard_state
     change = step.change if hard is None else {**step.change, "commit": hard.commit_index}
     return msgspec.structs.replace(step, title=title, details=(), kind="start", change=change)

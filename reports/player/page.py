@@ -1,12 +1,12 @@
-"""The trace player: one self-contained HTML page that shows plays step by step.
+"""The trace player: a self-contained HTML page that shows traces step by step.
 
-A ``Play`` is a trace, perhaps with the scenes of a lesson; ``render_page`` puts plays, style and scripts
-(the files in ``player/``) together. Nothing is loaded from anywhere, so the page can be mailed, archived and
+A ``Play`` is a trace, optionally with the scenes of a lesson. ``render_page`` combines plays with the style
+sheet and scripts in ``static/``. The page loads no external resources, so it can be mailed, archived and
 opened offline.
 
-For a page that holds it in a frame there are two functions in its window. ``tercet.go("#123")`` goes to step
-123. ``tercet.show(view)`` shows what is going on now: ``view`` is ``view_of``'s result as JSON, of the same
-members as before, and whoever watches the end stays at the end.
+An embedding page can call two functions on the frame's window. ``tercet.go("#123")`` jumps to step 123.
+``tercet.show(view)`` replaces the view with a newer one: ``view`` is the result of ``view_of`` as JSON, for
+the same members. A cursor at the last step moves to the new last step.
 """
 
 from __future__ import annotations
@@ -30,69 +30,69 @@ from ..trace.view import View, view_of
 
 __all__ = ["Play", "QuizAnswer", "SceneView", "Words", "packed", "play_of", "render_page", "render_player"]
 
-#: A text in one language, or by language: ``{"en": ..., "zh": ...}``.
+#: A plain string, or a mapping from language to string: ``{"en": ..., "zh": ...}``.
 Words = str | dict[str, str]
 
 _SCRIPTS = (
-    "words", "past", "ring", "messages", "logs", "board", "lanes", "story", "course", "what_if", "core",
+    "i18n", "timeline", "ring", "messages", "logs", "board", "lanes", "story", "course", "what_if", "core",
     "main",
 )  # fmt: skip
 
 
 class QuizAnswer(msgspec.Struct, frozen=True):
-    """One of the answers to a question."""
+    """One choice of a multiple-choice question."""
 
     text: Words
     right: bool
 
 
 class SceneView(msgspec.Struct, frozen=True, kw_only=True):
-    """What a lesson says and asks about some steps. Steps are positions in the trace, from 0."""
+    """The caption and question of a scene. Steps are 0-based positions in the trace."""
 
-    chapter: Words = ""  # begins one of that name
+    chapter: Words = ""  # starts a chapter with this title
     say: Words = ""
     ask: Words = ""
-    answers: tuple[QuizAnswer, ...] = ()  # as they are offered
+    answers: tuple[QuizAnswer, ...] = ()  # in display order
     because: Words = ""
     first: int = 0
-    stops: tuple[int, ...] = ()  # the steps shown; at least one
-    picture: int = -1  # the stop that shows what came of steps that are not shown: nothing is said of it
+    stops: tuple[int, ...] = ()  # the steps shown; never empty
+    picture: int = -1  # the stop that shows the result of hidden steps; it has no step description
 
 
 class Play(msgspec.Struct, frozen=True, kw_only=True):
-    """A trace to be shown, and what there is to say about it."""
+    """A trace to display, with its optional lesson texts."""
 
-    name: str  # in links
+    name: str  # used in URLs
     title: Words
     view: View
-    trace: str  # the trace's file, deflated, in base64: what "what if?" goes on from; "": nothing could
+    trace: str  # deflated trace file in base64, for what-if branches; "" disables them
     about: Words = ""
     source: str = ""
     scenes: tuple[SceneView, ...] = ()
-    exercises: tuple[Words, ...] = ()  # after the last scene
-    notes: Words = ""  # for the speaker, shown when asked for
+    exercises: tuple[Words, ...] = ()  # shown after the last scene
+    notes: Words = ""  # speaker notes, shown on request
 
 
 class _Page(msgspec.Struct, frozen=True):
-    """All that the scripts are given."""
+    """The data embedded in the page for its scripts."""
 
     title: Words
     plays: Sequence[Play]
     phrases: dict[str, dict[str, str]]
     rules: tuple[str, ...]
-    language: str  # "": the browser's
-    ask: str  # where "what if?" is answered; "": by the core in the browser
-    core: str  # the file beside the page that holds that core; "": none
+    language: str  # "" uses the browser's language
+    ask: str  # URL of the what-if endpoint; "" uses the in-browser core
+    core: str  # file next to the page that contains the in-browser core; "" if none
 
 
 def play_of(trace: Trace, *, name: str = "trace", title: str = "") -> Play:
-    """A trace as a play without scenes; ``title`` "" makes one of the trace's header."""
+    """Return a play without scenes. An empty ``title`` is derived from the trace header."""
     ours = trace.header.world != LAB_WORLD
     return Play(name=name, title=title, view=view_of(trace, title=title), trace=packed(trace) if ours else "")
 
 
 def packed(trace: Trace) -> str:
-    """A trace's file in few characters."""
+    """Return the trace file, deflated and base64-encoded."""
     return base64.b64encode(zlib.compress(write_trace(trace), 9)).decode()
 
 
@@ -100,8 +100,8 @@ def render_player(trace: Trace, *, title: str = "") -> str:
     """Render ``trace`` as a page.
 
     Args:
-        trace: what to show; a hundred thousand steps are fine.
-        title: the page's heading; "" makes one of the trace's header.
+        trace: The trace to show. 100,000 steps are supported.
+        title: The page heading; "" derives it from the trace header.
     """
     return render_page([play_of(trace, title=title)])
 
@@ -115,20 +115,20 @@ def render_page(
     core: str = "",
     inside: str = "",
 ) -> str:
-    """Render plays as one page; with several it opens with their list.
+    """Render ``plays`` as one page. A page with several plays opens on their list.
 
     Args:
-        plays: at least one.
-        title: of the list.
-        language: "en" or "zh"; "" lets the browser choose.
-        ask: the address that answers "what if?" (``reports.player.what_if``); "" leaves it to the browser.
-        core: the name of a file beside the page with ``browser_core.core_script``, loaded when needed.
-        inside: that script itself, to be part of the page.
+        plays: At least one play.
+        title: The heading of the list.
+        language: "en" or "zh"; "" uses the browser's language.
+        ask: URL of the what-if endpoint (``reports.player.what_if``); "" uses the in-browser core.
+        core: Name of a file next to the page that contains ``pyodide_bundle.core_script``, loaded on demand.
+        inside: The same script, to embed in the page.
     """
     phrases = {other: catalogue(other) for other in LANGUAGES if other != "en"}
     page = _Page(title, plays, phrases, tuple(WITHOUT), language, ask, core)
     heading: Phrase = _first(title) or _first(plays[0].title) or plays[0].view.title
-    # "<" is escaped so that no text in the trace can end the script element.
+    # Escape "<" so that text in the trace cannot close the script element.
     data = msgspec.json.encode(page).decode().replace("<", "\\u003c")
     parts = {
         "STYLE": _asset("style.css"),

@@ -1,7 +1,7 @@
-"""The shipped core for a browser: one script with Python itself, msgspec and our modules as they stand.
+"""Bundle the Raft core for browsers: one script with Pyodide, msgspec and the unmodified Tercet modules.
 
-Python for browsers is Pyodide, from npm; PyPI has msgspec compiled for it. Both are fetched once by ``npm``
-and ``pip`` and kept. A page loads the script when somebody first asks "what if?" (``player/core.js``).
+Pyodide comes from npm and the msgspec wheel for it from PyPI. Both are downloaded once, with ``npm`` and
+``pip``, and cached. A page loads the script on the first what-if request (``static/core.js``).
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from typing import Final
 __all__ = ["PyodideMissing", "core_script", "fetch_parts", "our_modules"]
 
 PYODIDE: Final = "314.0.8"
-MSGSPEC: Final = "0.23.0"  # the first compiled for this Pyodide
+MSGSPEC: Final = "0.23.0"  # the first release with a wheel for this Pyodide version
 _FILES: Final = (
     "pyodide.js", "pyodide.asm.mjs", "pyodide.asm.wasm", "python_stdlib.zip", "pyodide-lock.json",
 )  # fmt: skip
 _TAGS: Final = ("pyemscripten_2026_0_wasm32", "3.14", "cp", "cp314")
 
-#: What "what if?" needs of each package; packages not named here become empty ones.
+#: The files of each package that what-if branches need. Unlisted parent packages are bundled empty.
 _MODULES: Final = {
     "core": ("errors.py", "suggest.py", "trace.py"),
     "core/raft": ("*.py",),
@@ -45,14 +45,14 @@ _MODULES: Final = {
 
 
 class PyodideMissing(Exception):
-    """Pyodide or msgspec could not be fetched; the message says what to do. What is there already stays."""
+    """Pyodide or msgspec could not be downloaded. Files that are already cached are kept."""
 
 
 def fetch_parts(folder: Path) -> None:
-    """Fetch Pyodide and msgspec into ``folder``, unless they are there.
+    """Download Pyodide and msgspec into ``folder`` unless they are already present.
 
     Raises:
-        NoParts: a program or the network is missing.
+        PyodideMissing: ``npm``, ``pip`` or the network is unavailable.
     """
     if all((folder / name).is_file() for name in (*_FILES, "msgspec.whl")):
         return
@@ -82,17 +82,17 @@ def _run(*command: str) -> None:
     try:
         subprocess.run(command, check=True, capture_output=True, text=True, timeout=600)
     except FileNotFoundError:
-        raise PyodideMissing(f"{command[0]} is not installed, and it fetches Python for browsers") from None
+        raise PyodideMissing(f"{command[0]} is required to download Pyodide but is not installed") from None
     except subprocess.TimeoutExpired:
-        raise PyodideMissing(f"{command[0]} takes too long") from None
+        raise PyodideMissing(f"{command[0]} timed out") from None
     except subprocess.CalledProcessError as problem:
-        said = (problem.stderr or problem.stdout).strip().splitlines() or ["it does not say why"]
+        said = (problem.stderr or problem.stdout).strip().splitlines() or ["no error output"]
         reason = next((line for line in said if "network" in line or "code" in line), said[-1])
-        raise PyodideMissing(f"{Path(command[0]).name} cannot fetch Python for browsers: {reason}") from None
+        raise PyodideMissing(f"{Path(command[0]).name} failed to download Pyodide: {reason}") from None
 
 
 def core_script(folder: Path) -> str:
-    """The script that a page loads: all parts compressed, in base64, from where ``fetch_parts`` put them."""
+    """Return the script that a page loads: the files from ``fetch_parts``, gzipped and base64-encoded."""
     parts = {name: (folder / name).read_bytes() for name in (*_FILES, "msgspec.whl")}
     parts["tercet.zip"] = our_modules()
     packed = {name: gzip.compress(data, 9, mtime=0) for name, data in parts.items()}
@@ -101,7 +101,7 @@ def core_script(folder: Path) -> str:
 
 
 def our_modules() -> bytes:
-    """Our modules that "what if?" needs, as a zip file to import from. They need msgspec and nothing else."""
+    """Return an importable zip of the modules for what-if branches. They depend only on msgspec."""
     target = io.BytesIO()
     with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED) as archive:
         for name, data in sorted(_sources().items()):

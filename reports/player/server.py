@@ -1,4 +1,4 @@
-"""A page on this machine whose "what if?" the local program answers."""
+"""A local HTTP server that serves the player page and computes its what-if branches."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .what_if import Question, Reply, answer
 
 __all__ = ["PlayerServer", "serve"]
 
-#: A question is a few commands; nothing longer is read.
+#: Maximum size of a request body. A request contains only a few commands.
 _MOST_BYTES = 100_000
 _ASK = "what-if"
 
@@ -28,14 +28,14 @@ class PlayerServer(ThreadingHTTPServer):
     """Serves one page on the loopback address.
 
     Args:
-        plays: what the page shows.
-        traces: play's name -> its trace, for questions.
-        port: 0 takes a free one.
-        title: of the list of plays.
-        language: as ``render_page`` takes it.
+        plays: The plays that the page shows.
+        traces: The trace of each play by name, for what-if requests.
+        port: The port to listen on; 0 picks a free port.
+        title: The heading of the list of plays.
+        language: See ``render_page``.
 
     Raises:
-        OSError: the port is taken.
+        OSError: The port is in use.
     """
 
     daemon_threads = True
@@ -51,29 +51,29 @@ class PlayerServer(ThreadingHTTPServer):
     ) -> None:
         self.page = render_page(plays, title=title, language=language, ask=_ASK).encode()
         self.traces = traces
-        self.turn = Lock()  # a missing rule is missing in the whole process: one answer at a time
+        self.turn = Lock()  # disabling a rule affects the whole process, so requests are serialized
         super().__init__(("127.0.0.1", port), _Handler)
 
     @property
     def address(self) -> str:
-        """Where the page is."""
+        """The URL of the page."""
         return f"http://127.0.0.1:{self.server_port}/"
 
     def reply(self, body: bytes) -> Reply:
-        """Answer a question from the page."""
+        """Handle a what-if request from the page."""
         try:
             question = msgspec.json.decode(body, type=Question)
         except msgspec.DecodeError as problem:
-            return Reply(problem=f"no question: {problem}")
+            return Reply(problem=f"invalid request: {problem}")
         trace = self.traces.get(question.play)
         if trace is None:
-            return Reply(problem=f"there is no play {question.play!r} here")
+            return Reply(problem=f"unknown play {question.play!r}")
         with self.turn:
             return answer(trace, question)
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """The page by GET, answers by POST; only for pages of this very address."""
+    """Serves the page (GET) and what-if requests (POST). Rejects cross-origin requests."""
 
     server: PlayerServer
     timeout = 30
@@ -117,22 +117,22 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing: the terminal belongs to the command."""
+        """Suppress the access log, which would clutter the command's output."""
 
 
 _HOSTS = ("127.0.0.1", "localhost")
 
 
 def serve(served: PlayerServer, *, browser: bool = True) -> None:
-    """Serve until interrupted; say where, and open it.
+    """Print the URL and serve until interrupted.
 
     Args:
-        served: the server; it is closed at the end.
-        browser: open the page in the browser.
+        served: The server. It is closed on return.
+        browser: Whether to open the page in a browser.
     """
     with served:
-        click.echo(f"{served.address}  (Ctrl-C ends it)")
+        click.echo(f"{served.address}  (press Ctrl-C to stop)")
         if browser and not webbrowser.open(served.address):
-            click.echo("no browser found: open the address above in one", err=True)
+            click.echo("no browser found; open the URL above manually", err=True)
         with suppress(KeyboardInterrupt):
             served.serve_forever()

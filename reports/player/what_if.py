@@ -1,6 +1,6 @@
-"""What if? Another future of a trace, by commands of a transcript, through the shipped core.
+"""What-if branches: fork a trace and continue it on the Raft core with transcript commands.
 
-The same functions answer in the local program (``reports.player.server``) and in a browser.
+The same functions run in the local server (``reports.player.server``) and in the browser.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from ..trace.view import View, view_of
 
 __all__ = ["Branch", "Question", "Reply", "answer", "answer_packed", "what_if"]
 
-#: A chain of more turns than anybody clicks, and commands of one turn.
+#: Maximum number of branches per request, and of commands per branch.
 MOST_TURNS = 100
 
 
 class Branch(msgspec.Struct, frozen=True):
-    """After record ``at`` of the trace so far these commands are done."""
+    """Run the commands ``do`` after record ``at`` of the current trace."""
 
     at: int
     do: tuple[str, ...]
 
 
 class Question(msgspec.Struct, frozen=True):
-    """What a page asks."""
+    """A what-if request from the page."""
 
     turns: tuple[Branch, ...]
-    play: str = ""  # its name, where there are several
+    play: str = ""  # name of the play, if the page has several
 
 
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Either a problem in words, or the view of the new trace and its file in base64."""
+    """Either an error message, or the view of the new trace and its file in base64."""
 
     problem: str = ""
     view: View | None = None
@@ -46,13 +46,13 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def what_if(trace: Trace, turns: tuple[Branch, ...]) -> Trace:
-    """The trace up to each turn's step, and what comes of its commands.
+    """Apply each branch in order: truncate the trace after its record, then run its commands.
 
     Raises:
-        BadCommand: a command cannot be done there, or the core does not repeat the trace.
+        BadCommand: A command is invalid at that point, or the core cannot replay the trace.
     """
     if len(turns) > MOST_TURNS or any(len(turn.do) > MOST_TURNS for turn in turns):
-        raise BadCommand(f"too much at once: at most {MOST_TURNS} turns of {MOST_TURNS} commands")
+        raise BadCommand(f"request too large: at most {MOST_TURNS} branches of {MOST_TURNS} commands")
     for turn in turns:
         play = fork(trace, turn.at, down_at(trace, turn.at), without)
         play.run(turn.do)
@@ -62,7 +62,7 @@ def what_if(trace: Trace, turns: tuple[Branch, ...]) -> Trace:
 
 
 def answer(trace: Trace, question: Question) -> Reply:
-    """Answer a page."""
+    """Handle a what-if request. An invalid command is reported in the reply."""
     try:
         found = what_if(trace, question.turns)
     except BadCommand as problem:
@@ -71,6 +71,6 @@ def answer(trace: Trace, question: Question) -> Reply:
 
 
 def answer_packed(trace: str, question: str) -> str:
-    """The same with a trace as pages hold it (``reports.player.page.packed``) and JSON both ways."""
+    """Handle a JSON request for a trace encoded by ``reports.player.page.packed``. Return JSON."""
     whole = read_trace(zlib.decompress(base64.b64decode(trace)))
     return msgspec.json.encode(answer(whole, msgspec.json.decode(question, type=Question))).decode()

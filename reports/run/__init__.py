@@ -1,1 +1,1 @@
-"""Reports of single runs: what went wrong, for people who have never seen the project."""
+"""HTML reports that explain a single failed run to readers who do not know the project."""

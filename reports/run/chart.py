@@ -1,6 +1,6 @@
-"""Bars over time as HTML: they fit a phone, a wide screen and paper, and a click on one goes somewhere.
+"""Timeline (Gantt) charts in plain HTML. They scale to phones, wide screens and print; bars are clickable.
 
-Every row has words and a track. What a window does not show is left out; bands lie under all tracks.
+Each row has a label and a track. Bars outside the time window are omitted. Bands are drawn behind all tracks.
 """
 
 from __future__ import annotations
@@ -12,48 +12,48 @@ import msgspec
 
 __all__ = ["Bar", "Row", "Window", "draw_chart", "shortened"]
 
-_LONGEST = 180  # characters of a row's words; its bar has them all
-_TICKS = 6  # at most so many on an axis
+_LONGEST = 180  # maximum characters in a row label; the bar's tooltip has the full text
+_TICKS = 6  # maximum intervals on an axis
 
 
 class Bar(msgspec.Struct, frozen=True, kw_only=True):
-    """Something from ``begin`` to ``end``, in seconds; ``end`` None: it has none. Equal ends make a mark."""
+    """An interval in seconds. An ``end`` of None is open-ended; ``begin == end`` draws a marker."""
 
     begin: float
     end: float | None
-    look: str = ""  # a class of the style sheet
-    words: str = ""  # written into it when there is room
+    look: str = ""  # CSS class
+    words: str = ""  # label inside the bar, shown if it fits
     title: str = ""
-    step: int = -1  # of the trace, to go to; -1: none
+    step: int = -1  # trace step that a click opens; -1 if none
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
-    """What somebody did or suffered."""
+    """A labeled track of bars for one operation, fault or member."""
 
     words: str
     bars: Sequence[Bar]
     look: str = ""
-    small: str = ""  # more words, less important
+    small: str = ""  # secondary label
     step: int = -1
 
 
 class Window(msgspec.Struct, frozen=True):
-    """The seconds that a chart shows."""
+    """The time range of a chart, in seconds."""
 
     begin: float
     end: float
 
     def place(self, seconds: float) -> float:
-        """Where that is, in per cent of the width."""
+        """Return the position of a time as a percentage of the chart width."""
         part = (seconds - self.begin) / (self.end - self.begin)
         return round(100 * min(1.0, max(0.0, part)), 3)
 
     def shows(self, bar: Bar) -> bool:
-        """Some of the bar is inside."""
+        """Return whether the bar overlaps the window."""
         return bar.begin <= self.end and (bar.end is None or bar.end >= self.begin)
 
     def ticks(self) -> Iterable[float]:
-        """Round seconds for an axis."""
+        """Return round tick values for the axis, in seconds."""
         span = self.end - self.begin
         sizes = (base * 10.0**power for power in range(-6, 6) for base in (1, 2, 5))
         step = next(size for size in sizes if span / size <= _TICKS)
@@ -62,13 +62,13 @@ class Window(msgspec.Struct, frozen=True):
 
 
 def shortened(text: str, longest: int) -> str:
-    """The text, without its middle when it has more than ``longest`` characters."""
+    """Elide the middle of ``text`` if it has more than ``longest`` characters."""
     half = longest // 2
     return text if len(text) <= longest else f"{text[:half].rstrip()} … {text[-half:].lstrip()}"
 
 
 def draw_chart(window: Window, rows: Iterable[Row], bands: Sequence[Bar] = ()) -> str:
-    """The rows that have something inside the window, and an axis."""
+    """Render the rows that overlap the window, followed by a time axis."""
     under = "".join(_bar(window, band) for band in bands if window.shows(band))
     ticks = "".join(f'<u style="left:{window.place(tick)}%"></u>' for tick in window.ticks())
     parts = ['<div class="chart">']
@@ -86,7 +86,7 @@ def draw_chart(window: Window, rows: Iterable[Row], bands: Sequence[Bar] = ()) -
 
 
 def _label(place: float, tick: float) -> str:
-    """Centred below its line, but never across an edge."""
+    """Render a tick label, centered unless it would cross an edge."""
     look = ' class="first"' if place < 3 else ' class="last"' if place > 97 else ""
     return f'<b{look} style="left:{place}%">{tick:.9g} s</b>'
 

@@ -1,4 +1,4 @@
-"""What the members wrote into their logs around a moment, as a table whose lines open the player."""
+"""Render the members' log lines around a failure as a table whose rows open the player."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from .timeline import Steps
 
 __all__ = ["log_table"]
 
-_MOST: Final = 24  # lines
-_LONGEST: Final = 160  # characters of a line's details
-_BEFORE_SECONDS: Final = 1.0  # what came before the moment may have led there
+_MOST: Final = 24  # maximum rows
+_LONGEST: Final = 160  # maximum characters of a line's details
+_BEFORE_SECONDS: Final = 1.0  # also show lines shortly before the window, which may show the cause
 
 
 def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | None) -> str:
-    """The lines of a window and of the second before; "" when there are none.
+    """Render the lines in ``window`` and the second before it. Return "" if there are none.
 
-    What a member says again and again stands there once. Of too many lines those remain that are no news of
-    good order, then the last ones.
+    Repeated messages of a member share one row. If there are too many rows, levels other than info take
+    priority, then the most recent rows.
     """
     begin = max(0.0, window.begin - _BEFORE_SECONDS)
     alike: dict[tuple[str, str], list[StoredLogLine]] = {}
@@ -34,13 +34,13 @@ def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | Non
     weighed = sorted(alike.values(), key=lambda group: (group[0].level != "info", group[0].seconds))
     rows = "".join(_row(group, steps) for group in sorted(weighed[-_MOST:]))
     return (
-        f'<h2>What the members wrote</h2><p class="quiet">From {begin:.3f} to {window.end:.3f} s</p>'
-        f'<table class="logs">{rows}</table>'
+        f'<h2>Member logs</h2><p class="quiet">From {begin:.3f} to {window.end:.3f} s</p><table '
+        f'class="logs">{rows}</table>'
     )
 
 
 def _row(group: Sequence[StoredLogLine], steps: Steps | None) -> str:
-    """The first of some lines that are alike, and how many more there are."""
+    """Render the first line of a group of repeated messages, with the number of repeats."""
     first = group[0]
     goes = "" if steps is None else f' data-step="{steps.upon(first.seconds)}"'
     again = f" <b>and {len(group) - 1} more</b>" if len(group) > 1 else ""

@@ -1,8 +1,8 @@
-"""The report of one run: a page that tells a colleague what went wrong, and takes them to the very step.
+"""The HTML report of one run: explains the failure and links to the relevant trace steps.
 
-One file that loads nothing from anywhere. It holds the trace player (``reports.player.page``), deflated, and
-opens it when somebody clicks on a bar; the plan is in it, too, so that the page alone is enough to do the run
-again.
+The report is a single file without external resources. It embeds the deflated trace player
+(``reports.player.page``), which opens when a bar is clicked. It also embeds the plan, so the page alone is
+enough to reproduce the run.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ from .timeline import Steps, failure_rows, fault_rows, member_rows, operation_ro
 
 __all__ = ["render_report", "write_report"]
 
-_CLOSE = 0.4  # of the run: what lasts less gets a chart of its own
-_AROUND = 0.15  # of its length is shown on either side
-_LAST = 15  # calls before a workload's own complaint
+_CLOSE = 0.4  # a failure that spans less than this fraction of the run gets a zoomed chart
+_AROUND = 0.15  # margin on each side of the zoomed chart, as a fraction of the failure's span
+_LAST = 15  # operations shown before a failure that the workload itself reports
 _SECOND = 1e9
 
 
 def write_report(folder: Path) -> Path:
-    """Write ``report.html`` into the folder of a kept run.
+    """Write ``report.html`` into the directory of a stored run and return its path.
 
     Raises:
-        ValueError: it is no kept run.
+        ValueError: The directory does not contain a stored run.
     """
     write_files(folder, {"report.html": render_report(load_run(folder), str(folder)).encode()})
     return folder / "report.html"
 
 
 def render_report(run: StoredRun, name: str) -> str:
-    """The page. ``name`` is the run's folder as the reader would type it."""
+    """Return the report as HTML. ``name`` is the run's directory as shown in the replay commands."""
     outcome = run.outcome
     headline, promise = meaning_of(outcome.verdict, outcome.checker, outcome.reason)
     charts, logs, player = _pictures(run, headline)
@@ -70,13 +70,13 @@ def render_report(run: StoredRun, name: str) -> str:
         "REASON": "".join(f"<p>{escape(line)}</p>" for line in _reasons(run)),
         "CHARTS": charts,
         "LOGS": logs,
-        "LATENCIES": latency_plot(_latencies(run.history), "How long the calls took, by percentile"),
+        "LATENCIES": latency_plot(_latencies(run.history), "Operation latency by percentile"),
         "FACTS": "".join(f"<dt>{key}</dt><dd>{escape(value)}</dd>" for key, value in _facts(run).items()),
         "SIMULATED": "hidden" if outcome.plan.is_real else "",
         "REAL": "" if outcome.plan.is_real else "hidden",
         "FOLDER": escape(shlex.quote(name)),
         "TRUST": escape("".join(f" {shlex.quote(word)}" for word in trust_options(outcome.plan))),
-        "FILE": f" beside {escape(Path(outcome.plan.profile).name)}"
+        "FILE": f" next to {escape(Path(outcome.plan.profile).name)}"
         if outcome.plan.profile.endswith(".py")
         else "",
         "PLAN": base64.b64encode(plan).decode(),
@@ -92,13 +92,13 @@ def _where(run: StoredRun) -> str:
     faults = sum(outcome.faults_fired.values())
     length = f"{outcome.virtual_seconds:.0f} {'' if plan.is_real else 'simulated '}seconds"
     return (
-        f"A cluster of {members} served {clients} for {length}: "
-        f"{outcome.operations} calls, {faults} {'fault' if faults == 1 else 'faults'} on purpose."
+        f"A cluster of {members} served {clients} for {length}: {outcome.operations} operations, {faults} "
+        f"injected {'fault' if faults == 1 else 'faults'}."
     )
 
 
 def _reasons(run: StoredRun) -> list[str]:
-    """What the check said, as sentences; then what else was noticed."""
+    """Return the checker's reason as a sentence, followed by the other problems of the run."""
     outcome = run.outcome
     joined = "; ".join(outcome.problems)
     own = outcome.reason.removesuffix(joined).removesuffix("; ")
@@ -112,7 +112,7 @@ def _sentence(text: str) -> str:
 
 
 def _pictures(run: StoredRun, title: str) -> tuple[str, str, str]:
-    """The charts, what the members told, and the player's page in few characters ("" without a trace)."""
+    """Return the charts, the log table, and the compressed player page ("" without a trace)."""
     members, steps, player = list[Row](), None, ""
     if run.trace:
         trace = read_trace(run.trace)
@@ -132,13 +132,13 @@ def _pictures(run: StoredRun, title: str) -> tuple[str, str, str]:
     close = _close(calls, whole)
     charts = []
     if close is not None:
-        charts.append(f"<h2>The moment</h2>{draw_chart(close, [*calls, *faults, *members], bands)}")
-    charts.append(f"<h2>The whole run</h2>{draw_chart(whole, [*calls, *faults, *members], bands)}")
+        charts.append(f"<h2>Around the failure</h2>{draw_chart(close, [*calls, *faults, *members], bands)}")
+    charts.append(f"<h2>Whole run</h2>{draw_chart(whole, [*calls, *faults, *members], bands)}")
     return "".join(charts), log_table(run.logs, close or whole, steps), player
 
 
 def _in_question(run: StoredRun) -> Sequence[Operation]:
-    """What contradicts itself; for a workload that judges itself, what its clients did last."""
+    """Return the conflicting operations, or the most recent ones if the workload reported the failure."""
     core = run.verdict.core
     if run.verdict.checker != "own" or not core:
         return core
@@ -147,7 +147,7 @@ def _in_question(run: StoredRun) -> Sequence[Operation]:
 
 
 def _close(calls: list[Row], whole: Window) -> Window | None:
-    """The seconds around the calls in question, when they are a small part of the run."""
+    """Return a window around the suspect operations, or None unless they span a small part of the run."""
     bars = [bar for row in calls for bar in row.bars if bar.look != "watch" and bar.look != "told"]
     if not bars:
         return None
@@ -173,10 +173,10 @@ def _facts(run: StoredRun) -> dict[str, str]:
         "Seed": str(plan.seed),
         "Workload": plan.profile,
         "Program": plan.against or " ".join(plan.endpoints),
-        "Its version": run.outcome.version,
+        "Program version": run.outcome.version,
         "Planted bug": plan.mutation,
         "Digest": run.outcome.digest,
-        "Checked": f"{run.verdict.checked} of {run.verdict.total} were right before the first that was not"
+        "Checked": f"{run.verdict.checked} of {run.verdict.total} passed before the first violation"
         if run.outcome.verdict == "invalid" and run.verdict.verdict == "invalid"
         else "",
         "Versions": f"tercet {__version__}, Python {platform.python_version()}",

@@ -1,4 +1,4 @@
-"""What a report draws of a run: faults, members, the operations in question and watches, as rows of bars."""
+"""Build the chart rows of a run report: faults, members, suspect operations and watches."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from .chart import Bar, Row
 __all__ = ["Steps", "failure_rows", "fault_rows", "member_rows", "operation_rows", "watch_rows"]
 
 _SECOND = 1e9
-_MOST_BATCHES = 12  # of a watch, each with words of its own
+_MOST_BATCHES = 12  # maximum watch responses that get a separate row
 
 
 class Steps:
-    """Finds the step of a trace for a moment, or for a client's write."""
+    """Maps a time or a client operation to a trace step."""
 
     def __init__(self, trace: Trace, view: View) -> None:
         self._records = trace.records
@@ -32,16 +32,16 @@ class Steps:
         self._news = [place for place, one in enumerate(view.steps) if one.weight >= NEWS] or [0]
 
     def at(self, time_ns: int) -> int:
-        """The last step before then that changed something: how things stood at that moment."""
+        """Return the last step before ``time_ns`` that changed visible state."""
         place = bisect_left(self._times, time_ns)
         return self._news[max(0, bisect_left(self._news, place) - 1)]
 
     def upon(self, seconds: float) -> int:
-        """The same, with what happened at that very moment; to the microsecond."""
+        """Like ``at``, but take seconds and include steps at that time, to the microsecond."""
         return self.at(round(seconds * _SECOND) + 1000)
 
     def of(self, operation: Operation) -> int:
-        """Where a member took the write from its client; for others where the call began."""
+        """Return the step at which a member proposed the write, or else the step at the invocation."""
         first = bisect_left(self._times, operation.invoke)
         value = _written(operation).encode()
         last = (
@@ -56,7 +56,7 @@ class Steps:
 
 
 def _written(operation: Operation) -> str:
-    """Some text that only this write carries; "" when there is none."""
+    """Return a value that identifies this write, or "" if it has none."""
     if isinstance(operation.value, Txn):
         puts = (
             one for one in (*operation.value.then, *operation.value.otherwise) if isinstance(one, Request)
@@ -66,8 +66,10 @@ def _written(operation: Operation) -> str:
 
 
 def failure_rows(problems: Sequence[str], steps: Steps | None) -> list[Row]:
-    """When a program ended with an error, for those that did."""
-    found = [(one, re.match(r"(\S+) ended at ([\d.]+) s", one)) for one in problems]
+    """Return one row for each process that exited with an error."""
+    found = [
+        (one, re.match(r"(\S+) (?:crashed|exited) at (?:or before )?([\d.]+) s", one)) for one in problems
+    ]
     rows = []
     for problem, ended in found:
         if ended is not None:
@@ -75,13 +77,13 @@ def failure_rows(problems: Sequence[str], steps: Steps | None) -> list[Row]:
             step = -1 if steps is None else steps.upon(when)
             bar = Bar(begin=when, end=when, look="told wrong", title=problem, step=step)
             rows.append(
-                Row(words=f"{ended[1]} ends with an error", small=f"at {when} s", bars=(bar,), step=step)
+                Row(words=f"{ended[1]} exited with an error", small=f"at {when} s", bars=(bar,), step=step)
             )
     return rows
 
 
 def fault_rows(bands: Sequence[FaultInterval], steps: Steps | None) -> list[Row]:
-    """One row for each fault that fired."""
+    """Return one row for each injected fault."""
     rows = []
     for band in bands:
         kind = KINDS[band.kind]
@@ -94,7 +96,7 @@ def fault_rows(bands: Sequence[FaultInterval], steps: Steps | None) -> list[Row]
 
 
 def member_rows(view: View, failures: Sequence[Row]) -> list[Row]:
-    """Every member's life: down, following, asking for votes, leading. Who is in ``failures`` went down."""
+    """Return one row per member with its roles over time. Members in ``failures`` are shown as down."""
     ends = {row.words.partition(" ")[0]: row.bars[0].begin * _SECOND for row in failures}
     lives = [[(0.0, "down", 0, 0)] for _ in view.nodes]
     known: list[dict[str, int]] = [{"up": 0, "role": 0, "term": 0} for _ in view.nodes]
@@ -129,12 +131,12 @@ def _life(life: list[tuple[float, str, int, int]], last: float) -> Iterator[Bar]
 
 
 def operation_rows(operations: Sequence[Operation], steps: Steps | None) -> list[Row]:
-    """One row for each, in the order in which they were asked."""
+    """Return one row per operation, in invocation order."""
     rows = []
     for one in sorted(operations, key=lambda operation: operation.invoke):
         words = describe(one).replace("->", "→")
         begin, end = one.invoke / _SECOND, None if one.returned is None else one.returned / _SECOND
-        took = "never answered" if end is None else f"answered after {_length(end - begin)}"
+        took = "no response" if end is None else f"completed in {_length(end - begin)}"
         step = -1 if steps is None else steps.of(one)
         bar = Bar(begin=begin, end=end, look="call", title=f"{words}\n{begin:.6f} s, {took}", step=step)
         small = f"at {begin:.3f} s, {took}"
@@ -147,7 +149,7 @@ def _length(seconds: float) -> str:
 
 
 def watch_rows(watch: Watch, reason: str, steps: Steps | None) -> list[Row]:
-    """The whole watch with everything that it was told, then what the ``reason`` names, one row each."""
+    """Return a row for the whole watch, then one for each response with a revision named in ``reason``."""
     named = {int(number) for number in re.findall(r"\b\d+\b", reason)}
     telling = [batch for batch in watch.batches if _revisions(batch) & named]
     begin = watch.invoke / _SECOND
@@ -159,11 +161,11 @@ def watch_rows(watch: Watch, reason: str, steps: Steps | None) -> list[Row]:
     marks = [_told(batch, "told", steps) for batch in watch.batches]
     whole = Bar(begin=begin, end=end, look="watch", step=at)
     times = "once" if len(watch.batches) == 1 else f"{len(watch.batches)} times"
-    small = f"at {begin:.3f} s, told {times}"
+    small = f"at {begin:.3f} s, notified {times}"
     rows = [Row(words=f"{who} watches {span}{since}", small=small, bars=(whole, *marks), step=at)]
     for batch in telling[:_MOST_BATCHES]:
         bar = _told(batch, "told wrong", steps)
-        words, small = f"{who} is told: {_news(batch)}", f"at {bar.begin:.6f} s"
+        words, small = f"{who} receives: {_news(batch)}", f"at {bar.begin:.6f} s"
         rows.append(Row(words=words, small=small, bars=(bar,), step=bar.step))
     return rows
 
@@ -180,7 +182,7 @@ def _revisions(batch: WatchBatch) -> set[int]:
 
 def _news(batch: WatchBatch) -> str:
     if not batch.events:
-        return f"nothing more up to revision {batch.revision}"
+        return f"progress notification at revision {batch.revision}"
     return ", ".join(
         f"{event.f} {event.kv.key}{f' {shown(event.kv.value)}' if event.f == 'put' else ''}"
         f" (revision {event.kv.mod_revision})"

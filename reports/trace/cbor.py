@@ -1,7 +1,7 @@
-"""Traces for other programs: a CBOR sequence whose first item names the fields of the records.
+"""Trace export for other programs: a CBOR sequence whose first item lists the record fields.
 
-A record is an array that begins with its kind: Start, Step or Note. Live recording stays with msgpack
-(``core.trace``), which costs a sixth.
+Each record is an array that starts with its kind: Start, Step or Note. Live recording uses msgpack
+(``core.trace``), which costs one sixth as much.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ _FORMAT: Final = "tercet-trace"
 
 
 def pack_trace(trace: Trace) -> bytes:
-    """The trace as a CBOR sequence."""
+    """Encode the trace as a CBOR sequence."""
     fields = {kind.__name__: kind.__struct_fields__ for kind in (Start, Step, Note)}
     about = {"header": trace.header, "truncated": trace.truncated, "fields": fields}
     return b"".join(write_sequence(_FORMAT, 1, trace.records, **about))
 
 
 def load_trace(data: bytes) -> Trace:
-    """Read a trace of either kind; raises ``BadTrace``."""
+    """Decode a CBOR or msgpack trace. Raise ``BadTrace`` if it is malformed."""
     if not is_sequence(data):
         return read_trace(data)
     try:

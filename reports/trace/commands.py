@@ -1,7 +1,7 @@
 """``tercet trace``: verify, show, play and export recorded traces.
 
-Several files are one trace, ordered by time: the members of a real cluster write one each. Exit codes are
-those of all verdicts: 0 valid, 1 invalid, 2 unknown or not run.
+Each member of a real cluster writes one file; multiple files are merged by time into one trace. Exit codes
+follow the verdict: 0 valid, 1 invalid, 2 unknown or not run.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ _files = click.argument("files", nargs=-1, required=True, type=click.Path(path_t
 def trace() -> None:
     """Verify, show and play recorded traces.
 
-    A trace is written by tercet sim run --trace FILE (all members in one), by an explored or kept run
-    (--trace, too), and by a real member that was started with tercet --trace FILE. The files of several
-    members are given together.
+    Traces are written by tercet sim run --trace FILE (one file for all members), by explored or stored runs
+    (also with --trace), and by a real member started with tercet --trace FILE. Pass the files of several
+    members together to merge them.
     """
 
 
 def _read(files: tuple[Path, ...]) -> Trace:
-    """All files as one trace; a clear message and exit code 2 when one cannot be read."""
+    """Merge the files into one trace. Print an error and exit with code 2 if one cannot be read."""
     traces = []
     for file in files:
         try:
@@ -53,9 +53,9 @@ def _read(files: tuple[Path, ...]) -> Trace:
     return merge(traces)
 
 
-@trace.command("verify", short_help="Replay through the core, compare it all.")
+@trace.command("verify", short_help="Replay a trace and verify every step.")
 @_files
-@click.option("--json", "as_json", is_flag=True, help="One object instead of text.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
 def verify_command(files: tuple[Path, ...], as_json: bool) -> None:
     """Replay a trace through the core and compare every effect and digest."""
     whole = _read(files)
@@ -87,12 +87,14 @@ def _report(whole: Trace, result: Verification) -> str:
     names = ", ".join(sorted(whole.name_of(node) for node in result.nodes))
     lines = [
         f"{result.verdict}: {len(whole.records)} records of {len(result.nodes)} nodes ({names}), "
-        f"{result.steps} steps repeated with equal effects and digests"
+        f"{result.steps} steps replayed with identical effects and digests"
     ]
     if result.skipped:
-        lines.append(f"{result.skipped} steps skipped: their node had no start, or had already disagreed")
+        lines.append(
+            f"{result.skipped} steps skipped: their node had no start record or had already diverged"
+        )
     if result.truncated:
-        lines.append("the file ends inside a record, as a killed member leaves it")
+        lines.append("the last record is truncated, which is expected if the member was killed")
     for found in result.mismatches:
         lines.append(
             f"mismatch at record {found.position}, {whole.name_of(found.node)} step {found.sequence}: "
@@ -101,16 +103,18 @@ def _report(whole: Trace, result: Verification) -> str:
     return "\n".join(lines)
 
 
-@trace.command("show", short_help="Print what happened in words.")
+@trace.command("show", short_help="Print a trace as text.")
 @_files
-@click.option("--node", "names", multiple=True, help="Only this member; may be repeated.")
-@click.option("--all", "everything", is_flag=True, help="Quiet steps, too: ticks and heartbeats.")
-@click.option("--from", "first", type=click.IntRange(min=0), default=0, help="First record, from 0.")
-@click.option("--count", type=click.IntRange(min=1), help="At most so many lines.")
+@click.option("--node", "names", multiple=True, help="Show only this member. May be repeated.")
+@click.option("--all", "everything", is_flag=True, help="Also show ticks and heartbeats.")
+@click.option(
+    "--from", "first", type=click.IntRange(min=0), default=0, help="Start at this record (0-based)."
+)
+@click.option("--count", type=click.IntRange(min=1), help="Print at most this many lines.")
 def show(
     files: tuple[Path, ...], names: tuple[str, ...], everything: bool, first: int, count: int | None
 ) -> None:
-    """Print what happened, one step a line, in words."""
+    """Print a trace as text, one step per line."""
     whole = _read(files)
     known = sorted(whole.name_of(node) for node in whole.nodes)
     for name in names:
@@ -122,25 +126,30 @@ def show(
         click.echo(line)
 
 
-@trace.command("export", short_help="Write the player as HTML, a picture, or CBOR.")
+@trace.command("export", short_help="Export a trace as HTML, SVG or CBOR.")
 @_files
-@click.option("-o", "--output", type=OutputFile(), help="Default: the file's name and .html.")
-@click.option("--title", default="", help="The page's heading.")
+@click.option(
+    "-o",
+    "--output",
+    type=OutputFile(),
+    help="Output file. Default: the trace's name with the format's extension.",
+)
+@click.option("--title", default="", help="Page heading.")
 @click.option(
     "--format",
     "form",
     type=click.Choice(("html", "svg", "cbor")),
     default="html",
     show_default=True,
-    help="The player, a still picture, or the records as a CBOR sequence (RFC 8742) for other programs.",
+    help="Output format: the interactive player, a static diagram, or a CBOR sequence (RFC 8742).",
 )
 @click.option("--svg", "form", flag_value="svg", help="Short for --format svg.")
-@click.option("--at", type=click.IntRange(min=0), help="With --format svg: the record in the middle.")
+@click.option("--at", type=click.IntRange(min=0), help="With --format svg: the record to center on.")
 @core_option("none")
 def export(
     files: tuple[Path, ...], output: Path | None, title: str, form: str, at: int | None, core: str
 ) -> None:
-    """Write the player as one self-contained HTML file, a still picture, or records for other programs."""
+    """Export a trace as a self-contained HTML player, a static SVG diagram, or CBOR records."""
     whole = _read(files)
     target = output or files[0].with_suffix(f".{form}")
     written = str(target)
@@ -158,10 +167,12 @@ def export(
 
 @trace.command("play", short_help="Open the player in the browser.")
 @_files
-@click.option("--port", type=click.IntRange(0, 65535), default=0, help="Default: a free one.")
-@click.option("--no-browser", is_flag=True, help="Only say where the page is.")
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=0, help="Port to listen on. Default: a free port."
+)
+@click.option("--no-browser", is_flag=True, help="Print the URL without opening a browser.")
 def play(files: tuple[Path, ...], port: int, no_browser: bool) -> None:
-    """Open the player in the browser; click a member, a message or a link there to ask what if."""
+    """Open the player in the browser. Click a member, a message or a link to explore a what-if branch."""
     whole = _read(files)
     shown = play_of(whole)
     try:

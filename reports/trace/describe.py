@@ -1,7 +1,8 @@
-"""What happens in a trace, in words: messages, steps and what comes of them as short sentences.
+"""Describe the messages, events and effects of a trace as short translatable phrases.
 
-Used by ``tercet trace show`` and by the player. The words are for people who learn: roles and rules by
-their names, refusals with the sentence and the section of the paper that ``core.raft.rejections`` gives.
+Used by ``tercet trace show`` and the player. The phrases use the names from the Raft paper. A rejection
+includes the rule and the paper section from ``core.raft.rejections``. ``static/messages.js`` derives its
+short labels from the message templates, so change both together.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ from .entry_labels import proposal_label, short_name
 
 __all__ = ["Name", "consequences", "event_text", "message_text", "refusal_text", "role_name"]
 
-#: Gives a node's name.
+#: Maps a node ID to its name.
 Name = Callable[[int], str]
 
 _ROLES = {
@@ -68,19 +69,19 @@ _WORDS = {
 
 
 def role_name(role: int) -> str:
-    """A role in lower case, as it is spoken."""
+    """Return the display name of a role."""
     return _ROLES[Role(role)]
 
 
 def change_text(change: ConfChange, name: Name) -> Phrase:
-    """A configuration change in words."""
+    """Describe a configuration change."""
     if not change.changes:
         return "leave the joint configuration"
     return listed([(_WORDS[one.kind], short_name(one.node_id, name)) for one in change.changes])
 
 
 def _snapshot(meta: SnapshotMeta) -> Phrase:
-    return "the snapshot up to {0} of term {1}", meta.index, meta.term
+    return "the snapshot at index {0} (term {1})", meta.index, meta.term
 
 
 def _entries(entries: tuple[Entry, ...]) -> Phrase:
@@ -94,9 +95,9 @@ def _rule(rule: str) -> str:
 
 
 def refusal_text(refusal: Rejection, name: Name) -> tuple[Phrase, str]:
-    """A refusal as a sentence, and where the rule is written; the rule itself and "" when it is not known.
+    """Return the explanation of a rejection and its source, or (rule ID, "") for an unknown rule.
 
-    Member ids in it become names.
+    Member IDs in the details are replaced by names.
     """
     known = RULES.get(refusal.rule)
     detail = re.sub(r"\b\d{9,}\b", lambda found: name(int(found.group())), refusal.detail)
@@ -106,130 +107,138 @@ def refusal_text(refusal: Rejection, name: Name) -> tuple[Phrase, str]:
 
 
 def message_text(message: Message) -> Phrase:
-    """What a message says, without who says it to whom."""
+    """Describe a message, without its sender and receiver."""
     match message:
         case VoteRequest() | VoteReply():
             return _vote(message)
         case AppendRequest():
             before, term = message.prev_log_index, message.prev_log_term
             if not message.entries:
-                asked = "do we agree up to {0} of term {1}? Committed is {2}"
-                return asked, before, term, message.leader_commit
-            told = "append {0} after {1} of term {2}; committed is {3}"
+                probe = "empty AppendEntries (prevLogIndex={0}, prevLogTerm={1}, leaderCommit={2})"
+                return probe, before, term, message.leader_commit
+            told = "AppendEntries with {0} (prevLogIndex={1}, prevLogTerm={2}, leaderCommit={3})"
             return told, _entries(message.entries), before, term, message.leader_commit
         case AppendReply():
             if message.success:
-                return "my log agrees up to {0}", message.match_index
+                return "AppendEntries accepted (matchIndex={0})", message.match_index
             if message.refusal == "term/stale":
-                return "your term is over, mine is {0}", message.term
+                return "AppendEntries rejected: stale term (currentTerm={0})", message.term
             if message.hint_term:
-                says = "no; my entry {0} is of term {1}. {2}"
+                says = "AppendEntries rejected (hint: index {0}, term {1}). {2}"
                 return says, message.hint_index, message.hint_term, _rule(message.refusal)
-            if not message.refusal:  # of somebody's own server, which gives no reason
-                return "no"
-            return "no; try {0}. {1}", message.hint_index, _rule(message.refusal)
+            if not message.refusal:  # lab servers give no reason
+                return "AppendEntries rejected"
+            return "AppendEntries rejected (hint: index {0}). {1}", message.hint_index, _rule(message.refusal)
         case HeartbeatRequest():
             if message.context:
-                return "heartbeat; committed is {0}, read round {1}", message.leader_commit, message.context
-            return "heartbeat; committed is {0}", message.leader_commit
+                return (
+                    "heartbeat (leaderCommit={0}, ReadIndex round {1})",
+                    message.leader_commit,
+                    message.context,
+                )
+            return "heartbeat (leaderCommit={0})", message.leader_commit
         case HeartbeatReply():
-            return ("I hear you, read round {0}", message.context) if message.context else "I hear you"
+            return (
+                ("heartbeat response (ReadIndex round {0})", message.context)
+                if message.context
+                else "heartbeat response"
+            )
         case ProposeRequest():
             wanted: list[Phrase] = [proposal_label(data) for data in message.entries[:3]]
             wanted += ["a configuration change"] * len(message.conf_changes)
-            return "please append {0}", listed(wanted)
+            return "forwarded proposal: {0}", listed(wanted)
         case SnapshotRequest():
-            return "the entries you need are gone; take {0}", _snapshot(message.meta)
+            return "InstallSnapshot with {0}", _snapshot(message.meta)
         case TransferRequest():
-            return "please hand leadership over"
+            return "leadership transfer request"
         case TimeoutNow():
-            return "campaign at once: you shall lead"
+            return "TimeoutNow (start an election immediately)"
         case ReadIndexRequest():
-            return "which index must I have applied to read?"
+            return "ReadIndex request"
         case ReadIndexReply():
-            return "read at index {0}", message.read_index
+            return "ReadIndex response (readIndex={0})", message.read_index
 
 
 def _vote(message: VoteRequest | VoteReply) -> Phrase:
     if isinstance(message, VoteRequest):
-        asked = "would you vote for me" if message.pre_vote else "vote for me"
-        place = message.term, message.last_log_index, message.last_log_term
-        return asked + " in term {0}? My log ends at {1} of term {2}", *place
+        rpc = "PreVote" if message.pre_vote else "RequestVote"
+        fields = message.term, message.last_log_index, message.last_log_term
+        return rpc + " (term={0}, lastLogIndex={1}, lastLogTerm={2})", *fields
     if message.vote_granted:
-        return "pre-vote granted" if message.pre_vote else "vote granted"
+        return "PreVote granted" if message.pre_vote else "vote granted"
     if not message.refusal:
-        return "vote refused"
-    return "no pre-vote. {0}" if message.pre_vote else "no vote. {0}", _rule(message.refusal)
+        return "vote rejected"
+    return "PreVote rejected. {0}" if message.pre_vote else "vote rejected. {0}", _rule(message.refusal)
 
 
 def event_text(event: Event, name: Name) -> Phrase:
-    """What happened to a node, with the node as the unspoken subject."""
+    """Describe an event. The node is the implicit subject."""
     match event:
         case Tick():
-            return "time passes"
+            return "tick"
         case Receive(message=message):
-            return "hears from {0}: {1}", name(message.sender), message_text(message)
+            return "receives from {0}: {1}", name(message.sender), message_text(message)
         case Propose(entries=entries):
             asked: list[Phrase] = [proposal_label(data) for data in entries[:3]]
             if len(entries) > 3:
-                return "a client asks: {0} and {1} more", listed(asked), len(entries) - 3
-            return "a client asks: {0}", listed(asked)
+                return "client request: {0} and {1} more", listed(asked), len(entries) - 3
+            return "client request: {0}", listed(asked)
         case ReadIndex():
-            return "a client wants to read"
+            return "client read request"
         case Persisted(index=index):
-            return "the log is durable up to {0}", index
+            return "log persisted up to index {0}", index
         case Applied(index=index):
-            return "applied up to {0}", index
+            return "applied up to index {0}", index
         case ProposeConfChange(change=change):
-            return "a client asks: {0}", change_text(change, name)
+            return "client request: {0}", change_text(change, name)
         case TransferLeader(target=target):
-            return "is asked to hand leadership to {0}", name(target) if target else "anybody"
+            return "is asked to transfer leadership to {0}", name(target) if target else "any voter"
         case SnapshotReady(meta=meta, release=release):
-            return "{0} is durable; entries up to {1} may go", _snapshot(meta), release
+            return "{0} is persisted; the log can be compacted up to index {1}", _snapshot(meta), release
         case SnapshotInstalled(index=index):
-            return "the snapshot up to {0} is installed", index
+            return "installed the snapshot at index {0}", index
         case SnapshotSent(member=member, ok=ok):
-            done = "the transfer of a snapshot to {0} is done"
-            return done if ok else "the transfer of a snapshot to {0} failed", name(member)
+            done = "snapshot transfer to {0} completed"
+            return done if ok else "snapshot transfer to {0} failed", name(member)
         case Unreachable(member=member):
-            return "the connection to {0} is lost", name(member)
+            return "lost the connection to {0}", name(member)
 
 
 def consequences(
     effects: Effects, name: Name, before: Mapping[str, int], after: Mapping[str, int]
 ) -> list[Phrase]:
-    """What came of a step: sentences about role, vote, log, commit and reads (``refusal_text`` has the rest).
+    """Describe how a step changed role, vote, log, commit index and reads. See also ``refusal_text``.
 
     Args:
-        effects: of the step.
-        name: gives a node's name.
-        before: role, term, vote, leader and commit before the step.
-        after: the same after it.
+        effects: The effects of the step.
+        name: Maps a node ID to its name.
+        before: Role, term, vote, leader and commit index before the step.
+        after: The same values after the step.
     """
     found = _office(name, before, after)
     if effects.entries:
-        found.append(("writes {0}", _entries(effects.entries)))
+        found.append(("appends {0}", _entries(effects.entries)))
     if after["commit"] > before["commit"]:
-        found.append(("knows that everything up to {0} is committed", after["commit"]))
+        found.append(("advances commitIndex to {0}", after["commit"]))
     if effects.committed:
         found.append(("applies {0}", _entries(effects.committed)))
     if effects.reads:
-        found.append(("may serve {0} read(s) at index {1}", len(effects.reads), effects.reads[0].read_index))
+        found.append(("can serve {0} read(s) at index {1}", len(effects.reads), effects.reads[0].read_index))
     if effects.dropped_reads:
-        found.append(("gives up {0} read(s)", len(effects.dropped_reads)))
+        found.append(("drops {0} read(s)", len(effects.dropped_reads)))
     if effects.dropped:
         found.append(("drops {0} proposal(s)", len(effects.dropped)))
     if effects.dropped_conf_changes:
         found.append(("drops {0} configuration change(s)", len(effects.dropped_conf_changes)))
     if effects.install is not None:
-        found.append(("loads {0} in place of its log", _snapshot(effects.install)))
+        found.append(("replaces its log with {0}", _snapshot(effects.install)))
     if effects.configuration is not None:
         found.append(configuration_text(effects.configuration, name))
     return found
 
 
 def _office(name: Name, before: Mapping[str, int], after: Mapping[str, int]) -> list[Phrase]:
-    """What is new about term, role, vote and leader."""
+    """Describe changes of term, role, vote and leader."""
     found: list[Phrase] = []
     if after["term"] != before["term"] and after["role"] == before["role"]:
         found.append(("enters term {0}", after["term"]))
@@ -241,14 +250,14 @@ def _office(name: Name, before: Mapping[str, int], after: Mapping[str, int]) -> 
         if after["leader"] and after["role"] != Role.LEADER:
             found.append(("follows {0}", name(after["leader"])))
         elif not after["leader"] and after["role"] == before["role"]:
-            found.append("knows no leader")
+            found.append("has no known leader")
     return found
 
 
 def configuration_text(meta: SnapshotMeta, name: Name) -> Phrase:
-    """Who takes part from now on."""
-    voters = listed([*map(name, meta.voters)]) if meta.voters else "nobody"
-    text: Phrase = ("counts with {0}", voters)
+    """Describe the voters and learners of a configuration."""
+    voters = listed([*map(name, meta.voters)]) if meta.voters else "none"
+    text: Phrase = ("voters: {0}", voters)
     if meta.outgoing:
-        text = ("{0}, jointly with {1}", text, listed([*map(name, meta.outgoing)]))
-    return ("{0}; learning: {1}", text, listed([*map(name, meta.learners)])) if meta.learners else text
+        text = ("{0}; joint with outgoing voters {1}", text, listed([*map(name, meta.outgoing)]))
+    return ("{0}; learners: {1}", text, listed([*map(name, meta.learners)])) if meta.learners else text

@@ -1,4 +1,4 @@
-"""What an entry of the log asks for, in a few characters."""
+"""Short labels for log entries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _CHANGES = {ChangeKind.ADD_VOTER: "+", ChangeKind.REMOVE: "-", ChangeKind.ADD_LE
 
 
 def entry_label(entry: Entry, name: Callable[[int], str] = str) -> str:
-    """What an entry asks for; ``name`` names members in it."""
+    """Return the label of an entry. ``name`` maps member IDs to names."""
     if not entry.data:
         return "no-op"
     if entry.kind == EntryKind.CONF_CHANGE:
@@ -28,32 +28,32 @@ def entry_label(entry: Entry, name: Callable[[int], str] = str) -> str:
 
 
 def change_label(change: ConfChange, name: Callable[[int], str] = str) -> str:
-    """A configuration change: + voter, - removed, ~ learner."""
+    """Return the label of a configuration change: + adds a voter, - removes, ~ adds a learner."""
     if not change.changes:
         return "leave joint"
     return " ".join(f"{_CHANGES[one.kind]}{short_name(one.node_id, name)}" for one in change.changes)
 
 
 def short_name(node: int, name: Callable[[int], str]) -> str:
-    """A member's name; of an id as etcd makes them only the beginning."""
+    """Return a member's name, or the first 5 hex digits of its ID if the name is long."""
     text = name(node)
     return text if len(text) < 9 else f"{node:x}"[:5]
 
 
 def proposal_label(data: bytes) -> str:
-    """A proposal's bytes: the command and its key, else text, else the size."""
+    """Return the label of a proposal: its text if printable, else its command and key, else its size."""
     if data.isascii() and data.decode().isprintable():
         return _short(data)
     if len(data) >= _COMMAND.size:
         try:
             return _command_label(data[0], data[_COMMAND.size :]) or f"{len(data)} bytes"
-        except ImportError:  # in a browser, where the page knows the labels already
+        except ImportError:  # no protobuf in the browser; the page already has the labels
             pass
     return f"{len(data)} bytes"
 
 
 def _command_label(kind: int, body: bytes) -> str:
-    """The command and its key; "" when there is no such command."""
+    """Return the command and its key, or "" for an unknown command."""
     from google.protobuf.message import DecodeError
 
     from tercet.core.command import Command

@@ -1,4 +1,4 @@
-"""What the notes of a trace mean for the picture: who went down, and which links are cut."""
+"""Interpret the notes of a trace: which nodes crashed and which links are cut."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from ..i18n import Phrase, numbered
 
 __all__ = ["Links", "down_at", "falls", "note_text"]
 
-#: Notes whose end is a list of names, or of sides: cut off: n1, n2.
+#: Notes that end in a list of members or partition sides, such as "cut off: n1, n2".
 _TITLED = re.compile(r"(cut off|parted|hears nothing|from now on without|over): (.*)", re.DOTALL)
-#: A property of Raft's figure 3, or of reads, and how it was broken (``sim.checkers.invariants``).
+#: A violation of a property from figure 3, or of read linearizability (``sim.checkers.invariants``).
 _BROKEN = re.compile(
     r"(election safety|leader append-only|log matching|leader completeness|state machine safety"
     r"|read linearizability): (.*)",
@@ -23,13 +23,12 @@ _LOST = re.compile(r"lost: (\S+)->(\S+) .*")
 _TOLD = re.compile(
     r"(\S+) (crashes|loses power|loses its disk|falls silent|stops: .*|is started with an empty disk)"
 )
-#: Faults of the simulated world that cut the named members off from the others
-#: (``sim.faults.catalog.KINDS``).
+#: Simulator faults that partition the named members from the others (``sim.faults.catalog.KINDS``).
 _PARTING = ("partition", "isolate", "isolate-leader")
 
 
 def note_text(text: str) -> Phrase:
-    """A note as a phrase: what is known gets a template, the rest is said as it is."""
+    """Convert a note to a phrase. Known forms get a template; others are returned unchanged."""
     if found := _TITLED.fullmatch(text):
         return f"{found[1]}: {{0}}", found[2]
     if found := _BROKEN.fullmatch(text):
@@ -42,18 +41,18 @@ def note_text(text: str) -> Phrase:
 
 
 class Links:
-    """Which links are cut while the notes of a trace go by.
+    """Tracks the cut links while the notes of a trace are processed in order.
 
     Args:
-        places: name -> position of each member.
+        places: The position of each member, by name.
     """
 
     def __init__(self, places: dict[str, int]) -> None:
         self._places = places
-        self._cut: dict[str, frozenset[tuple[int, int]]] = {}  # by the text of the fault
+        self._cut: dict[str, frozenset[tuple[int, int]]] = {}  # keyed by the text of the fault
 
     def note(self, note: Note) -> tuple[tuple[int, int], ...] | None:
-        """The links that are cut from now on, as pairs in order; None when the note changes nothing."""
+        """Apply a note. Return the cut links as sorted pairs, or None if they did not change."""
         before = self.cut
         if note.text == "all links work":
             self._cut.clear()
@@ -61,13 +60,13 @@ class Links:
             self._cut.pop(note.text, None)
         elif note.kind == "fault" and (pairs := self._pairs(note.text)):
             if note.text.startswith(("cut off: ", "parted: ")):
-                self._cut.clear()  # the new one takes the place of the old
+                self._cut.clear()  # a new partition replaces the previous one
             self._cut[note.text] = pairs
         return None if self.cut == before else self.cut
 
     @property
     def cut(self) -> tuple[tuple[int, int], ...]:
-        """All cut links now."""
+        """The links that are currently cut."""
         return tuple(sorted(frozenset().union(*self._cut.values())))
 
     def _pairs(self, text: str) -> frozenset[tuple[int, int]]:
@@ -89,7 +88,7 @@ class Links:
 
 
 def down_at(trace: Trace, at: int) -> tuple[int, ...]:
-    """The nodes that do not run after record ``at``, though they once did."""
+    """Return the nodes that have started before but are down after record ``at``."""
     fallen = falls(trace)
     down: dict[int, None] = {}
     for position, record in enumerate(trace.records[: at + 1]):
@@ -100,9 +99,12 @@ def down_at(trace: Trace, at: int) -> tuple[int, ...]:
 
 
 def falls(trace: Trace) -> dict[int, list[int]]:
-    """Which nodes went down by which note: the one that names them (or all) after their last record."""
+    """Map the position of a note to the nodes that it crashed.
+
+    A crash is attributed to the first note after the node's last record that names it, or all nodes.
+    """
     found: dict[int, list[int]] = {}
-    latest: dict[int, int] = {}  # the first note about a node since its last record
+    latest: dict[int, int] = {}  # first note about each node since its last record
     lives: dict[int, None] = {}
     names = {node: trace.name_of(node) for node in trace.nodes}
     for position, record in enumerate(trace.records):
@@ -119,7 +121,7 @@ def falls(trace: Trace) -> dict[int, list[int]]:
             if fall is not None and record.node in lives:
                 found.setdefault(fall, []).append(record.node)
             lives[record.node] = None
-    for node, position in sorted(latest.items()):  # down for good
+    for node, position in sorted(latest.items()):  # nodes that never restart
         note = trace.records[position]
         if isinstance(note, Note) and note.kind == "crash":
             found.setdefault(position, []).append(node)

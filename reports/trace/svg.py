@@ -1,9 +1,9 @@
-"""A still picture of a trace: one lane per member, time from left to right, messages as arrows.
+"""Render a trace as a static space-time diagram: one lane per member, with messages as arrows.
 
-The lane's colour and thickness are the member's role, a square is an entry written (coloured by its term,
-named by its index), a tick an index that the member learns to be committed. Words above a lane tell when a
-member's place in the configuration changes there. Columns are steps, not milliseconds: quiet time takes no
-room. The SVG follows the reader's light or dark setting by itself.
+The color and thickness of a lane show the member's role. A box is an appended entry, colored by term and
+labeled with its index. A check mark is a new commit index. Labels above a lane mark membership changes.
+Columns are steps, not milliseconds, so idle time takes no space. The SVG follows the viewer's light or dark
+color scheme.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ text{font-family:"Source Sans 3","Segoe UI","Helvetica Neue","DejaVu Sans",sans-
 
 
 def render_still(trace: Trace, at: int | None = None, *, title: str = "") -> str:
-    """Draw the steps around one of them.
+    """Draw the steps around one record.
 
     Args:
-        trace: what to draw.
-        at: position of the record in the middle; None: where a leader is elected for the first time.
-        title: the heading; "" makes one of the trace's header.
+        trace: The trace to draw.
+        at: Position of the record to center on; None selects the first leader election.
+        title: The heading; "" derives it from the trace header.
 
     Returns:
         A complete SVG document.
@@ -69,7 +69,7 @@ def _middle(view: View) -> int:
 
 
 class _Still:
-    """One picture under construction."""
+    """Builder for one diagram."""
 
     def __init__(self, view: View, at: int) -> None:
         self.view = view
@@ -101,7 +101,7 @@ class _Still:
         )
 
     def _legend(self) -> str:
-        """Roles at the upper right, each with its colour and thickness."""
+        """Return the legend of roles for the upper right corner."""
         parts = []
         x = self.width - _RIGHT
         for role in ("leader", "candidate", "pre", "follower"):
@@ -115,7 +115,7 @@ class _Still:
         return "".join(parts)
 
     def _x(self, index: int) -> float:
-        """Where a step is; steps without a column stand between their neighbours."""
+        """Return the x coordinate of a step. A step without a column lies between its neighbors."""
         column = bisect_left(self.columns, index)
         exact = column < len(self.columns) and self.columns[column] == index
         return _LEFT + _STEP * (column + 0.5 if exact else column)
@@ -135,7 +135,7 @@ class _Still:
                 )
 
     def _lanes(self) -> None:
-        """Bands in the colour of the role; a new band where role or term changes."""
+        """Draw each member's lane as bands colored by role, starting a new band when role or term changes."""
         for node, (name, _) in enumerate(self.view.nodes):
             y = self._y(node)
             self.parts.append(f'<text class="name ink" x="20" y="{y + 6}">{escape(name)}</text>')
@@ -209,7 +209,7 @@ class _Still:
             )
 
     def _entries(self, x: float, y: float, cut: int, added: list[tuple[int, str]], *, told: bool) -> None:
-        """A box with the indexes written, and with what they say where that is ``told`` first."""
+        """Draw a box with the appended indexes. If ``told`` is set, include the label of a single entry."""
         hue = _HUES[(added[-1][0] - 1) % len(_HUES)]
         first, last = cut + 1, cut + len(added)
         text = str(first) if first == last else f"{first}-{last}"
@@ -225,7 +225,7 @@ class _Still:
 
 
 def _columns(view: View, at: int) -> list[int]:
-    """The steps drawn: what changes something or touches a message that is no heartbeat, around ``at``."""
+    """Select the steps around ``at`` that change state, or send or receive a non-heartbeat message."""
     touched: dict[int, None] = {}
     for flight in view.flights:
         if not flight.kind.startswith("beat"):
@@ -242,7 +242,7 @@ def _columns(view: View, at: int) -> list[int]:
 
 
 def _history(view: View, node: int, columns: list[int]) -> list[tuple[str, int]]:
-    """Role (or down) and term of a node at every column; the term is -1 before its first life."""
+    """Return a node's role (or "down") and term at each column. The term is -1 before its first start."""
     up, role, term = False, 0, -1
     rows: list[tuple[str, int]] = []
     at = 0
@@ -271,11 +271,11 @@ def _label(role: str, term: int) -> str:
 
 
 def _place(step: StepView) -> str:
-    """What has become of a member's place in the configuration, in a word; "" when nothing has."""
+    """Return a label for a change of the member's membership status, or "" if it did not change."""
     if "seat" in step.change:
-        return ("voter", "learner", "no member")[_int(step.change["seat"])]
+        return ("voter", "learner", "non-member")[_int(step.change["seat"])]
     if "joint" in step.change:
-        return "joint" if step.change["joint"] else "joint no more"
+        return "joint" if step.change["joint"] else "left joint"
     return ""
 
 
@@ -284,7 +284,7 @@ def _spoken(role: str) -> str:
 
 
 def _tip(x1: float, y1: float, x2: float, y2: float) -> str:
-    """An arrow's head at the second point."""
+    """Return an arrowhead at (x2, y2)."""
     length = ((x2 - x1) ** 2 + (y2 - y1) ** 2) ** 0.5 or 1.0
     dx, dy = (x2 - x1) / length, (y2 - y1) / length
     back_x, back_y = x2 - 8 * dx, y2 - 8 * dy

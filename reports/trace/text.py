@@ -1,4 +1,4 @@
-"""A trace as lines of text, one step a line: ``tercet trace show``."""
+"""Render a trace as text, one step per line, for ``tercet trace show``."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ __all__ = ["lines_of"]
 def lines_of(
     trace: Trace, *, names: tuple[str, ...] = (), everything: bool = False, first: int = 0
 ) -> Iterator[str]:
-    """What happened, in words.
+    """Yield one line for each step.
 
     Args:
-        trace: what to show.
-        names: only these members; empty for all. Notes to all are always shown.
-        everything: quiet steps, too.
-        first: position of the first record.
+        trace: The trace to show.
+        names: Show only these members; empty shows all. Cluster-wide notes are always shown.
+        everything: Include steps that change nothing, such as ticks and heartbeats.
+        first: Position of the first record.
     """
     view = view_of(trace)
     width = max((len(name) for name, _ in view.nodes), default=0)

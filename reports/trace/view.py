@@ -1,10 +1,10 @@
-"""A trace as the player sees it: steps with what changed, and messages with where they were when.
+"""The view model of the player: each step's state changes, and when each message was in flight.
 
-Pure: a ``Trace`` in, plain values out. States come from replaying the trace through the core; a node that
-the core does not repeat (``verify`` tells why) is followed by its recorded effects alone.
+Pure: takes a ``Trace`` and returns plain values. States come from replaying the trace through the core. If
+the replay of a node diverges (``verify`` reports why), its state is derived from the recorded effects alone.
 
-A message is matched with its arrival by its value; what never arrives is lost, or was still under way
-when the trace ended. Messages that had to wait for the disk leave when the node's next write is done.
+A sent message is matched with its delivery by value. A message that is never delivered was lost, or was still
+in flight when the trace ended. Messages that wait for an fsync depart when the node's next write completes.
 """
 
 from __future__ import annotations
@@ -47,65 +47,65 @@ __all__ = ["InFlightMessage", "StepView", "View", "view_of"]
 QUIET, CHATTER, NEWS, MILESTONE = 0, 1, 2, 3
 VOTES, LEARNS, OUTSIDE = 0, 1, 2
 
-#: What is known of a node: ``base`` is the last entry that its log leaves to a snapshot.
+#: The state tracked per node. ``base`` is the index of the last entry covered by its snapshot.
 _FACTS = ("role", "term", "vote", "leader", "commit", "applied", "base", "seat", "joint")
 
 
 class InFlightMessage(msgspec.Struct, frozen=True):
-    """A message under way. ``sender`` and ``to`` are positions in the list of nodes, steps count from 0."""
+    """A message in flight. ``sender`` and ``to`` index the list of nodes; steps are 0-based."""
 
     sender: int
     to: int
-    left: int  # the step after which it was under way
-    arrived: int  # the step that received it; -1: never
+    left: int  # the step that sent it
+    arrived: int  # the step that received it; -1 if none
     kind: str  # vote, append, beat, read, propose; replies end with "+"
     text: Phrase
-    lost: int = -1  # the step that says so; -1: none does
+    lost: int = -1  # the step that reports its loss; -1 if none
 
 
 class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One record. ``change`` holds what is new about its node, by the names in ``_Node.facts``."""
+    """One trace record. ``change`` holds the changed state of its node, keyed as in ``_Node.facts``."""
 
     time_ns: int
-    node: int  # position in the list of nodes; -1: no node in particular
+    node: int  # index in the list of nodes; -1 if the record has no node
     kind: str  # tick, receive, propose, read, persisted, applied, start, or a note's kind
-    weight: int = 0  # 0 nothing visible, 1 messages only, 2 something changed, 3 role, term, fault or life
-    title: Phrase = "time passes"
+    weight: int = 0  # 0 invisible, 1 messages only, 2 state change, 3 role, term, fault or restart
+    title: Phrase = "tick"
     details: tuple[Phrase, ...] = ()
-    refused: tuple[tuple[Phrase, str], ...] = ()  # why something was refused or ignored: sentence, source
+    refused: tuple[tuple[Phrase, str], ...] = ()  # rejections, as (explanation, source)
     change: dict[str, Any] = {}
-    flight: int = -1  # the message received, or lost
+    flight: int = -1  # index of the message received or lost
     mismatch: str = ""
-    downs: tuple[int, ...] = ()  # nodes that went down
-    cuts: tuple[tuple[int, int], ...] | None = None  # the links that are cut from now on; None: as before
+    downs: tuple[int, ...] = ()  # nodes that crashed
+    cuts: tuple[tuple[int, int], ...] | None = None  # the cut links after this step; None if unchanged
 
 
 class View(msgspec.Struct, frozen=True):
-    """Everything the player draws."""
+    """All data that the player draws."""
 
     title: Phrase
     facts: tuple[tuple[str, Phrase], ...]
-    nodes: tuple[tuple[str, str], ...]  # name and id in hexadecimal
+    nodes: tuple[tuple[str, str], ...]  # name and hexadecimal ID
     steps: tuple[StepView, ...]
     flights: tuple[InFlightMessage, ...]
-    complete: bool = False  # every lost message is told of: all others are under way
+    complete: bool = False  # the trace records every loss, so other undelivered messages are in flight
 
 
 class _Node:
-    """One node while the trace is walked."""
+    """The state of one node while the view is built."""
 
     def __init__(self, place: int) -> None:
         self.place = place
-        self.state: RaftState | None = None  # None: the core does not repeat what the node did
+        self.state: RaftState | None = None  # None if the replay diverged
         self.up = False
         self.known = dict.fromkeys(_FACTS, 0)
         self.last_index = 0
         self.clock = (0, 0)
-        self.held: list[Message] = []  # waiting for the disk
+        self.held: list[Message] = []  # messages waiting for an fsync
         self.unsynced = False
 
     def facts(self, effects: Effects, event_is_applied: int) -> dict[str, int]:
-        """What is true now, from the replayed state or else from the effects."""
+        """Return the node's current state from the replay or, if that diverged, from the effects."""
         state = self.state
         if state is not None:
             return {
@@ -130,7 +130,7 @@ class _Node:
 
 
 def _seat(state: RaftState) -> int:
-    """VOTES, LEARNS or OUTSIDE: what the configuration makes of the node."""
+    """Return the node's membership status: ``VOTES``, ``LEARNS`` or ``OUTSIDE``."""
     node, configuration = state.config.node_id, state.configuration
     if node in configuration.voters or node in configuration.outgoing:
         return VOTES
@@ -138,12 +138,12 @@ def _seat(state: RaftState) -> int:
 
 
 def view_of(trace: Trace, *, title: str = "") -> View:
-    """Everything the player needs to draw ``trace``."""
+    """Build the player's view of ``trace``."""
     return _Walk(trace).view(title)
 
 
 class _Walk:
-    """The state of going through a trace once."""
+    """Builds a view in one pass over a trace."""
 
     def __init__(self, trace: Trace) -> None:
         self.trace = trace
@@ -153,16 +153,16 @@ class _Walk:
         self.steps: list[StepView] = []
         self.flights: list[InFlightMessage] = []
         self.under_way: dict[bytes, deque[int]] = {}
-        self.ways: dict[tuple[int, int], dict[int, bytes]] = {}  # flights under way, by sender and receiver
+        self.ways: dict[tuple[int, int], dict[int, bytes]] = {}  # messages in flight, by (sender, receiver)
         self.links = Links({self.names[node]: place for place, node in enumerate(self.ids)})
-        self.foreign = trace.header.world == LAB_WORLD  # somebody's own servers: no core repeats them
-        self.complete = trace.header.world == TRANSCRIPT_WORLD  # every loss is told of
+        self.foreign = trace.header.world == LAB_WORLD  # lab servers cannot be replayed through the core
+        self.complete = trace.header.world == TRANSCRIPT_WORLD  # every message loss is recorded
         self.replay = Replay()
         self.repeated = self.differing = 0
         self.falls = falls(trace)
         self.faults: dict[str, None] = {}
-        self.verdict = ""  # of a run that failed
-        self.context = ExitStack()  # in which the core lacks the rules that a transcript took away
+        self.verdict = ""  # set if the run failed
+        self.context = ExitStack()  # holds the rules that the transcript disabled
 
     def name_of(self, node: int) -> str:
         return self.names.get(node) or f"{node:x}"
@@ -171,7 +171,7 @@ class _Walk:
         with ExitStack() as self.context:
             for position, record in enumerate(self.trace.records):
                 self.steps.append(self._record(position, record))
-        if self.foreign:  # the last note says what the step before it has broken
+        if self.foreign:  # the last note reports a violation caused by the preceding step
             self.steps[-2:-1] = [msgspec.structs.replace(step, weight=NEWS) for step in self.steps[-2:-1]]
         names = tuple((self.name_of(node), f"{node:x}") for node in self.ids)
         flights = tuple(self.flights)
@@ -200,10 +200,10 @@ class _Walk:
         rows += [("steps", str(sum(isinstance(record, Step) for record in self.trace.records)))]
         if self.verdict:
             rows.append(("verdict", self.verdict))
-        replay: Phrase = ("all {0} steps equal", self.repeated) if self.repeated else "nothing to repeat"
+        replay: Phrase = ("all {0} steps match", self.repeated) if self.repeated else "nothing to replay"
         if self.differing:
-            replay = "differs from the shipped core at {0} place(s)", self.differing
-        # What failed is not to look as if all were well.
+            replay = "differs from the production core at {0} step(s)", self.differing
+        # Omit a successful replay for a failed run, where it could be mistaken for a pass.
         if not self.foreign and (self.differing or not self.verdict):
             rows.append(("replay", replay))
         if header.program:
@@ -220,7 +220,7 @@ class _Walk:
         downs = tuple(node.place for node in fallen)
         over = record.kind == "heal" and record.text in self.faults
         self.faults[record.text] = None
-        title = ("over: {0}", record.text) if over else note_text(record.text)
+        title = ("healed: {0}", record.text) if over else note_text(record.text)
         if record.kind == "verdict":
             self.verdict, title = record.text.partition(": ")[0], ("verdict: {0}", record.text)
         weight = NEWS if record.kind == "client" else MILESTONE
@@ -234,7 +234,7 @@ class _Walk:
         )
 
     def _loss(self, record: Note) -> int:
-        """The oldest message on the way that the note names: ``lost: n1->n2 VoteRequest``."""
+        """Mark as lost the oldest message on the link that the note names: ``lost: n1->n2 VoteRequest``."""
         way = re.match(r"lost: (\S+)->(\S+) ", record.text)
         places = {name: self._place(node) for node, name in self.names.items()}
         flights = self.ways.get((places.get(way[1], -1), places.get(way[2], -1))) if way else None
@@ -269,9 +269,9 @@ class _Walk:
         change["vote"], change["leader"] = self._place(hard.voted_for), -1
         change["add"] = [(entry.term, entry_label(entry, self.name_of)) for entry in entries]
         self._clock(node, change)
-        details: tuple[Phrase, ...] = (("its disk is empty, term {0}", hard.current_term),)
+        details: tuple[Phrase, ...] = (("empty log, term {0}", hard.current_term),)
         if record.entries:
-            details = (("entries on its disk: {0}; term {1}", len(record.entries), hard.current_term),)
+            details = (("log entries on disk: {0}; term {1}", len(record.entries), hard.current_term),)
         return StepView(
             record.time_ns, node.place, "start", MILESTONE, "starts", details, (), change, mismatch=mismatch
         )
@@ -285,14 +285,14 @@ class _Walk:
         now = node.facts(effects, applied)
         lines = consequences(effects, self.name_of, node.known, now)
         if self.foreign and isinstance(event, Receive) and event.message.term < node.known["term"]:
-            lines.insert(0, ("that was in term {0}", event.message.term))
+            lines.insert(0, ("stale message from term {0}", event.message.term))
         refused = tuple([refusal_text(refusal, self.name_of) for refusal in effects.refusals])
         change = self._change(node, effects, now)
         node.known = now
         flight = self._arrival(event.message) if isinstance(event, Receive) else -1
         sent = self._departures(node, record)
         weight = self._weight(record, change, sent, lines)
-        if not node.up:  # a trace that begins in the middle of a life
+        if not node.up:  # the trace starts while the node is already running
             node.up = change["up"] = True
         self._clock(node, change)
         return StepView(
@@ -302,11 +302,11 @@ class _Walk:
 
     def _headline(self, record: Step, change: dict[str, Any]) -> Phrase:
         if isinstance(record.event, Tick) and change.get("role") in (Role.PRE_CANDIDATE, Role.CANDIDATE):
-            return "its election clock runs out"
+            return "its election timeout expires"
         return event_text(record.event, self.name_of)
 
     def _repeat(self, position: int, record: Start | Step) -> str:
-        """Replay a record through the core; returns how it differs, "" when it does not."""
+        """Replay a record through the core. Return the mismatch, or "" if there is none."""
         if self.foreign:
             return ""
         known = record.node in self.replay.states
@@ -332,7 +332,7 @@ class _Walk:
         return self.nodes[node].place if node in self.nodes else -1
 
     def _clock(self, node: _Node, change: dict[str, Any]) -> None:
-        """The election clock: ticks since a leader was heard, and how many start a campaign."""
+        """Record the election timer as (elapsed ticks, election timeout) if it changed."""
         state = node.state
         if state is not None:
             leads = state.role == Role.LEADER
@@ -345,14 +345,14 @@ class _Walk:
         waiting = self.under_way.get(_key(message))
         if not waiting:
             return -1
-        # Where losses are not told of, an equal one that left earlier has been lost.
+        # If losses are not recorded, assume that an identical earlier message was lost.
         flight = waiting.popleft() if self.complete else waiting.pop()
         self.ways[self.flights[flight].sender, self.flights[flight].to].pop(flight)
         self.flights[flight] = msgspec.structs.replace(self.flights[flight], arrived=len(self.steps))
         return flight
 
     def _departures(self, node: _Node, record: Step) -> int:
-        """Let messages leave; returns how many did."""
+        """Put the outgoing messages of a step in flight and return their number."""
         effects = record.effects
         leaving: list[Message] = []
         if isinstance(record.event, Persisted):
@@ -389,13 +389,13 @@ class _Walk:
         if isinstance(record.event, Receive):
             message = record.event.message
             beat = isinstance(message, HeartbeatRequest | HeartbeatReply)
-            if self.foreign:  # as in figure 2
+            if self.foreign:  # in figure 2, a heartbeat is an empty AppendEntries
                 beat = isinstance(message, AppendRequest) and not message.entries
             return CHATTER if beat or not sent else NEWS
         return CHATTER
 
 
-#: Events that somebody wanted, and what became of them.
+#: Administrative requests and their results, which are always shown.
 _ORDERS = ProposeConfChange | TransferLeader | SnapshotReady | SnapshotInstalled | SnapshotSent | Unreachable
 
 _KINDS = {
@@ -407,7 +407,7 @@ _KINDS = {
 
 
 def _natural(name: str) -> list[tuple[int, str]]:
-    """Orders n2 before n10."""
+    """Return a natural sort key, which orders n2 before n10."""
     return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", name)]
 
 

@@ -1,8 +1,8 @@
-"""Whether the members of a healed cluster hold the same state, in memory and on their disks.
+"""Check that the members of a healed cluster converge on the same state, in memory and on disk.
 
-Compared are the applied index, etcd's hash over the keys' history, the digest of the whole state machine, and
-what a member would find in its backend if it started now. While entries are still being applied or written
-there is nothing to compare: ask again.
+The check compares the applied index, etcd's hash of the key history, the digest of the whole state machine,
+and the state that each member would load from its backend. It cannot succeed while entries are still being
+applied or written, so the caller polls.
 """
 
 from __future__ import annotations
@@ -19,32 +19,34 @@ __all__ = ["ConvergenceChecker"]
 
 
 class ConvergenceChecker:
-    """Asks the members' own memory, not their clients' port: nothing that they do is disturbed."""
+    """Inspects the members' memory directly, so it does not perturb the run with client requests."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     def problem(self) -> str:
-        """What does not agree (yet); "" when all does."""
+        """Return a description of what has not converged yet, or ""."""
         nodes: dict[str, Node] = {}
         for name in self._cluster.names:
             node = self._cluster.nodes.get(name)
             if node is None or not self._cluster.sim.running(name):
-                return f"{name} does not run"
+                return f"{name} is not running"
             nodes[name] = node
         indexes = {name: node.machine.applied_index for name, node in nodes.items()}
         if len(dict.fromkeys(indexes.values())) > 1:
-            return "data differ: applied up to " + ", ".join(f"{n} {index}" for n, index in indexes.items())
+            return ("state divergence: applied indexes are ") + ", ".join(
+                f"{n} {index}" for n, index in indexes.items()
+            )
         late = [name for name, node in nodes.items() if _unwritten(node)]
         if late:
-            return f"not all of it is on the disk of {', '.join(late)}"
+            return f"applied state is not persisted on {', '.join(late)}"
         states = {name: _fingerprint(node.machine) for name, node in nodes.items()}
         if len(dict.fromkeys(states.values())) > 1:
-            return "data differ: " + ", ".join(f"{name} {state}" for name, state in states.items())
+            return "state divergence: " + ", ".join(f"{name} {state}" for name, state in states.items())
         for name, node in nodes.items():
             found = _on_disk(node)
             if found != states[name]:
-                return f"data differ: {name} holds {states[name]}, its disk {found}"
+                return f"state divergence: {name} has {states[name]} in memory but {found} on disk"
         return ""
 
 
@@ -60,7 +62,7 @@ def _fingerprint(machine: Machine) -> str:
 
 
 def _on_disk(node: Node) -> str:
-    """The state that a start from the backend would begin with."""
+    """Return the fingerprint of the state that a restart would load from the backend."""
     assert node.keeper is not None
     try:
         machine = load_machine(node.keeper.backend).machine

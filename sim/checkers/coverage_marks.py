@@ -1,8 +1,8 @@
-"""Rare situations that a run got into, counted: what the core refused, and what a log may live through.
+"""Coverage marks: counters for rare conditions that a run reached, like FoundationDB's CODE_PROBE.
 
-A campaign that never came here has not tested what happens here, however many seeds it ran. ``LANDMARKS`` is
-all there is to come by: these situations, what faults do, every rule by which the core refuses something,
-every command, and the named points of the drivers (``net.failpoint_names``).
+A campaign that never hits a mark has not tested that condition, however many seeds it ran. ``LANDMARKS``
+lists all marks: Raft conditions, fault effects, the core's rejection rules, command types and the drivers'
+failpoints (``net.failpoint_names``).
 """
 
 from __future__ import annotations
@@ -29,43 +29,43 @@ from tercet.net.failpoint_names import POINTS
 __all__ = ["EFFECTS", "LANDMARKS", "SITUATIONS", "Marks"]
 
 SITUATIONS: Final[Mapping[str, str]] = MappingProxyType({
-    "log truncated": "a member's log had entries that another leader replaced",
-    "truncated unwritten": "entries are replaced while the disk has not even those before them",
-    "committed at start": "a member starts with entries that it has to apply again",
-    "snapshot needed": "a leader has let go what another member lacks",
-    "snapshot installed": "a snapshot takes the place of a member's log",
-    "leader elected": "somebody wins an election",
-    "lease before commit": "a leader's lease runs while it has committed nothing of its own term",
-    "leader deposed": "a leader hears of a newer term, or of nobody",
-    "election repeated": "a candidate gets no majority and stands again",
-    "leadership handed over": "a leader tells another member to stand at once",
-    "configuration joint": "two configurations count until one is left",
-    "learner": "a configuration has members without a vote",
-    "proposal dropped": "the core takes a proposal back: there is nobody to propose to",
-    "proposal forwarded": "a member sends a proposal to the leader",
-    "read dropped": "nobody confirms a read index any more",
-    "read forwarded": "a member asks the leader for a read index",
-    "several entries at once": "one step commits more than a few entries",
+    "log truncated": "a new leader overwrote entries in a member's log",
+    "truncated unwritten": "entries were overwritten before their predecessors were persisted",
+    "committed at start": "a member started with committed entries to reapply",
+    "snapshot needed": "a leader had compacted entries that a follower needed",
+    "snapshot installed": "a snapshot replaced a member's log",
+    "leader elected": "a candidate won an election",
+    "lease before commit": "a leader held a valid lease before committing an entry of its term",
+    "leader deposed": "a leader stepped down after a higher term or loss of quorum",
+    "election repeated": "a candidate failed to win and started another election",
+    "leadership handed over": "a leader sent TimeoutNow to transfer leadership",
+    "configuration joint": "a joint configuration took effect",
+    "learner": "a configuration included learners",
+    "proposal dropped": "the core dropped a proposal because no leader could accept it",
+    "proposal forwarded": "a follower forwarded a proposal to the leader",
+    "read dropped": "the core dropped an unconfirmed ReadIndex request",
+    "read forwarded": "a follower requested a read index from the leader",
+    "several entries at once": "one step committed more than 8 entries",
 })  # fmt: skip
 
-#: What faults have really done, counted where they did it.
+#: The effects of faults, counted where they occur.
 EFFECTS: Final[Mapping[str, str]] = MappingProxyType({
-    "disk.error": "a read, write or sync failed",
-    "disk.full": "a write found no space",
-    "disk.misread": "a read returned a wrong bit",
-    "disk.torn": "a power cut left a part of the last write",
-    "disk.wiped": "a member lost its disk, and another took its place",
-    "stalled": "a program stood still at a named point",
-    "tried again": "a client repeated a call whose outcome was unknown",
-    "wire.cut-snapshot": "a connection broke that carried a snapshot",
-    "wire.damaged": "a bit of a frame between members was flipped",
-    "wire.delayed": "a message between members was overtaken by others",
-    "wire.repeated": "a message between members came again",
-    "wire.withheld": "a message between members was kept back for its type",
+    "disk.error": "a read, write or fsync failed",
+    "disk.full": "a write failed with ENOSPC",
+    "disk.misread": "a read returned a flipped bit",
+    "disk.torn": "a power cut tore the last write",
+    "disk.wiped": "a member's disk was wiped and the member was replaced",
+    "stalled": "a program stalled at a failpoint",
+    "tried again": "a client retried a call with an indeterminate outcome",
+    "wire.cut-snapshot": "a snapshot transfer was aborted",
+    "wire.damaged": "a bit was flipped in a peer frame",
+    "wire.delayed": "a peer message was delayed and reordered",
+    "wire.repeated": "a peer message was duplicated",
+    "wire.withheld": "a peer message was dropped by type",
 })  # fmt: skip
 
 _COMMANDS: Final = {int(command): f"entry {command.name}" for command in Command}
-_AUTH: Final = "entry AUTH"  # one of ``core.auth.commands``, or in the name of a user
+_AUTH: Final = "entry AUTH"  # one of ``core.auth.commands``, or a command run as a user
 _SENT: Final = {
     SnapshotRequest: "snapshot needed", TimeoutNow: "leadership handed over",
     ProposeRequest: "proposal forwarded", ReadIndexRequest: "read forwarded",
@@ -74,18 +74,18 @@ _SEVERAL: Final = 8
 _CANDIDATE: Final = int(Role.CANDIDATE)
 _LEADER: Final = int(Role.LEADER)
 
-#: Everything that is counted, and what it means.
+#: All coverage marks with their descriptions.
 LANDMARKS: Final[Mapping[str, str]] = MappingProxyType({
     **POINTS,
     **SITUATIONS,
     **EFFECTS,
     **{rule: told.sentence for rule, told in RULES.items()},
-    **dict.fromkeys((*_COMMANDS.values(), _AUTH), "the state machine carries such a command out"),
+    **dict.fromkeys((*_COMMANDS.values(), _AUTH), "the state machine applied a command of this type"),
 })  # fmt: skip
 
 
 class Marks:
-    """Counts for the members of one cluster; a ``cluster.StepListener``."""
+    """A ``cluster.StepListener`` that counts coverage marks for one cluster."""
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}

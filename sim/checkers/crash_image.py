@@ -1,9 +1,9 @@
-"""Power cuts that do not happen: what a start would make of the disk if the power went in this sync.
+"""Crash images: simulate recovery from a power cut during an fsync, without crashing the member.
 
-A member that falls costs a run a second or two, and few fall just while a record is being written. So now
-and then, as a sync begins, a power cut is drawn on a copy: none, all or any sectors of what is not synced are
-kept, and new names with them or not. Then the log is read, and compared with the database, by the code of a
-start.
+A real crash costs a run 1-2 s, and few crashes happen while a record is being written. So at the start of
+some fsyncs, a power cut is applied to a copy of the disk. It keeps none, all or a random subset of the
+unsynced sectors, with or without unsynced directory entries. The production startup code then reads the WAL
+and reconciles it with the backend.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ __all__ = ["CrashImage", "imagine_a_fall"]
 
 
 class CrashImage:
-    """What a member would start from."""
+    """The state that a member would recover."""
 
     def __init__(self, hard_state: HardState, terms: dict[int, int], applied: int) -> None:
         self.hard_state = hard_state
-        self._terms = terms  # by index, of the entries in the log
-        self._applied = applied  # the last entry whose result is in the database
+        self._terms = terms  # terms of the log entries, by index
+        self._applied = applied  # the last entry applied to the backend
 
     def holds(self, index: int, term: int) -> bool:
-        """The entry is in the log, or what it did in the database."""
+        """Return whether the entry is in the log or has been applied to the backend."""
         return index <= self._applied or self._terms.get(index) == term
 
     def __str__(self) -> str:
@@ -41,10 +41,10 @@ class CrashImage:
 
 
 def imagine_a_fall(disk: SimDisk, data_dir: str, rng: random.Random) -> CrashImage:
-    """Draw a power cut that changes nothing, and start from what it leaves.
+    """Recover from a random power cut on a copy of the disk.
 
     Raises:
-        Corruption: the member would refuse to start.
+        Corruption: The member would refuse to start.
     """
     files = disk.names(synced=rng.random() < 0.5)
     mode, folder = rng.choice(CUT_MODES), wal_folder(data_dir)

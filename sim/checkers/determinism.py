@@ -1,8 +1,8 @@
-"""Apply a run's log in two other interpreters, and name the first command that does not do the same in both.
+"""Detect nondeterministic state machine commands by replaying a run's log in two other interpreters.
 
-They differ in all that a command must not look at: the order of sets, the clock, chance, and what it may have
-kept outside of its fields. When something differs, more twins that differ in one of these tell in which.
-Twins stay for the next run; they end with this process.
+The replay processes differ in everything that a command must not depend on: set order, the clock, randomness,
+and state outside its fields. If their results differ, more processes that each vary one factor identify the
+cause. Replay processes are reused across runs and exit with this process.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ class _Circumstances(NamedTuple):
     hash_seed: int = 1
     clock: float = 1.6e9
     twice: bool = False
-    number: int = 0  # tells twins apart that are alike in all else
+    number: int = 0  # distinguishes otherwise identical replay processes
 
 
 _USUAL: Final = _Circumstances()
 _OTHER: Final = _Circumstances(hash_seed=2, clock=1.7e9 + 0.123, twice=True)
-#: What may make a difference, the broadest first.
+#: Possible causes of nondeterminism, most general first.
 _CAUSES: Final = (
-    (_Circumstances(number=1), "it draws by chance, or looks at something outside"),
+    (_Circumstances(number=1), "it uses randomness or external input"),
     (_Circumstances(clock=_OTHER.clock), "it reads the clock"),
-    (_Circumstances(twice=True), "it keeps something outside of its fields"),
-    (_Circumstances(hash_seed=2), "it depends on the order of a set, or on hash()"),
+    (_Circumstances(twice=True), "it stores state outside its fields"),
+    (_Circumstances(hash_seed=2), "it depends on set order or on hash()"),
 )
-#: Commands that no machine of users meets: twins need not carry them out.
+#: Commands that cannot affect user state machines, which the replay skips.
 _APART: Final = frozenset({
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
     Command.LEASE_REVOKE, Command.LEASE_CHECKPOINT, Command.LEASE_EXPIRE, Command.V2_WRITE, Command.V2_EXPIRE,
@@ -54,7 +54,7 @@ _APART: Final = frozenset({
 
 
 class CommittedLog:
-    """The entries that members of a simulated cluster were told to apply; a ``cluster.StepListener``."""
+    """A ``cluster.StepListener`` that collects the committed entries of a simulated cluster."""
 
     def __init__(self) -> None:
         self._entries: dict[int, Entry] = {}
@@ -65,7 +65,7 @@ class CommittedLog:
                 self._entries.setdefault(entry.index, entry)
 
     def entries(self) -> list[Entry]:
-        """From the first one on, without a gap."""
+        """Return the contiguous entries starting at index 1."""
         found: list[Entry] = []
         while (entry := self._entries.get(len(found) + 1)) is not None:
             found.append(entry)
@@ -73,9 +73,9 @@ class CommittedLog:
 
 
 def find_chance(machines: Sequence[Definition], entries: Sequence[Entry]) -> str:
-    """Which command is not a function of its arguments and fields, and why; "": none that was called.
+    """Describe the first nondeterministic command and its cause, or return "" if there is none.
 
-    Classes that are defined within functions cannot be found by a twin, and are left out.
+    The check is skipped if a class is defined inside a function, because a replay process cannot import it.
     """
     places = tuple(_place(one) for one in machines if "<locals>" not in one.machine.__qualname__)
     if len(places) < len(machines) or not any(_calls_in(entry) for entry in entries):
@@ -93,14 +93,14 @@ def find_chance(machines: Sequence[Definition], entries: Sequence[Entry]) -> str
             text for circumstances, text in _CAUSES
             if _first_difference(usual, _twin(circumstances, places).apply(entries)) is not None
         ),
-        "what it does depends on several things at once",
+        "it depends on a combination of factors",
     )  # fmt: skip
     runs = _calls_in(next(entry for entry in entries if entry.index == index))
     calls = {f"{run.machine}.{run.method}": run.arguments[0] or "[]" for run in runs}
     what = " or ".join(f"{name} with {arguments}" for name, arguments in calls.items()) or "an upgrade"
     return (
-        f"{what} (entry {index}) does not do the same on every member: {why}."
-        " A command may look at its arguments and fields only: let its caller pass in what else it needs"
+        f"{what} (entry {index}) is not deterministic: {why}. A command may use only its arguments and "
+        "fields; have the caller pass in any other input"
     )
 
 
@@ -119,13 +119,13 @@ def _calls_in(entry: Entry) -> Sequence[rpc.Calls]:
 
 
 def _first_difference(one: Iterable[Doing], other: Iterable[Doing]) -> int | None:
-    """The index of the first entry that did not do the same."""
+    """Return the index of the first entry whose results differ, or None."""
     ours, theirs = {doing[0]: doing for doing in one}, {doing[0]: doing for doing in other}
     return min((index for index in ours | theirs if ours.get(index) != theirs.get(index)), default=None)
 
 
 class _Twin:
-    """A twin, as a process."""
+    """A handle to a ``replay_process`` subprocess."""
 
     def __init__(self, circumstances: _Circumstances, places: tuple[ClassRef, ...]) -> None:
         self._process = subprocess.Popen(
@@ -141,16 +141,16 @@ class _Twin:
         send(self._process.stdin, value)
 
     def end(self) -> None:
-        """Let it end."""
+        """Close the subprocess's input and wait for it to exit."""
         self._process.communicate()
 
     def apply(self, entries: Sequence[Entry]) -> list[Doing]:
-        """What these entries did to users' machines."""
+        """Apply the entries and return their effects on user state machines."""
         self._send(entries)
         assert self._process.stdout is not None
         found: list[Doing] | None = receive(self._process.stdout, list[Doing])
         if found is None:
-            raise RuntimeError(f"a twin of the machines ended with status {self._process.wait()}; see above")
+            raise RuntimeError(f"the replay process exited with status {self._process.wait()}; see above")
         return found
 
 

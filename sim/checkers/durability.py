@@ -1,17 +1,15 @@
-"""Promises compared with the disk: what a member has told others must survive a power cut at that moment.
+"""Durability checker: everything that a member has acknowledged must survive a power cut at that instant.
 
-Two things make a promise. A member's drivers tell its core that entries are durable (``Persisted``): from
-then on it counts itself, applies them and answers clients. And it tells others that it has voted, or stands
-itself, or that it holds entries; that is overheard where it leaves the member, as bytes on a connection to a
-peer port. At that moment the durable part of its disk must bear it out, and whenever it starts again it must
-remember.
+A member makes a promise in two ways. Its drivers report entries as durable to the core (``Persisted``), which
+then counts them toward commitment, applies them and responds to clients. Or it sends a vote, a vote request
+or an append acknowledgment, which the checker observes by tapping its connections to peer ports. At that
+moment the durable part of the disk must support the promise, and so must the state after any restart.
 
-What belongs together is done in steps: a snapshot takes the place of log and database, segments of the log
-begin and go. So whenever files come, go or change their names for good, the disk must still hold all that the
-member has said, and what it has committed, and a start must be able to go on from there.
+Snapshot installation and WAL segment rotation take several file operations. After each durable change to a
+directory, the disk must therefore still support the member's vote and committed entries, and be recoverable.
 
-So drivers are judged, not only the core: a forgotten sync, an answer that leaves before it, a database ahead
-of its log, files made durable in the wrong order. No member has to fall in the very moment.
+This tests the drivers as well as the core. Without needing a crash at the right moment, it detects a missing
+fsync, a response sent before its fsync, a backend ahead of its log, and files persisted in the wrong order.
 """
 
 from __future__ import annotations
@@ -34,13 +32,13 @@ from .durable_state import DurableMember
 
 __all__ = ["PEER_PORTS", "DurabilityChecker"]
 
-#: Where members listen for each other: at the first, and after a move at the second.
+#: Peer ports: the initial one, and the one used after a peer URL update.
 PEER_PORTS: Final = (2380, 2381)
-_FALLS: Final = 0.01  # of all syncs: in so many a fall is imagined
+_FALLS: Final = 0.01  # fraction of fsyncs at which a crash image is checked
 
 
 class _Promise(NamedTuple):
-    """Made in ``term``: a vote for ``vote``, or to hold ``entry``, which is of ``entry_term``."""
+    """A promise made in ``term``: a vote for ``vote``, or storage of ``entry`` with term ``entry_term``."""
 
     story: str
     term: int
@@ -49,7 +47,7 @@ class _Promise(NamedTuple):
     entry_term: int = 0
 
     def is_kept_by(self, disk: DurableMember | CrashImage) -> bool:
-        """A start after a power cut would remember it."""
+        """Return whether the promise would survive a power cut."""
         if not self.vote:
             return disk.holds(self.entry, self.entry_term)
         term, vote = disk.hard_state.current_term, disk.hard_state.voted_for
@@ -57,8 +55,7 @@ class _Promise(NamedTuple):
 
 
 class DurabilityChecker:
-    """Listens to the members of one cluster, of whom ``data_dir`` is the data directory; the first broken
-    promise counts (``broken``)."""
+    """Checks the members of one cluster, whose data is in ``data_dir``. ``broken`` is the first violation."""
 
     def __init__(self, sim: SimWorld, data_dir: str = "/data") -> None:
         self.broken = ""
@@ -66,16 +63,17 @@ class DurabilityChecker:
         self._data_dir = data_dir
         self._disks: dict[str, DurableMember] = {}
         self._states: dict[str, RaftState] = {}
-        self._votes: dict[str, _Promise] = {}  # the newest by host
+        self._votes: dict[str, _Promise] = {}  # the latest vote, by host
         self._held: dict[str, _Promise] = {}
-        self._committed: dict[str, _Promise] = {}  # what a member has on its disk and knows to be committed
-        self._starts: dict[str, int] = {}  # the number that the present life has, once it has used it
-        self._earlier: dict[str, int] = {}  # the highest of those before
-        self._liars: dict[str, None] = {}  # hosts whose disks have lied: members are not to blame
+        # the latest entry that is both persisted and known to be committed
+        self._committed: dict[str, _Promise] = {}
+        self._starts: dict[str, int] = {}  # the current incarnation number, once it has been used
+        self._earlier: dict[str, int] = {}  # the highest earlier incarnation number
+        self._liars: dict[str, None] = {}  # hosts whose disks have ignored fsyncs; these are exempt
         sim.network.overhear = self._overhear
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        """A ``cluster.StepListener``."""
+        """Process one step (``cluster.StepListener``)."""
         before, self._states[name] = self._states.get(name), state
         if event is None:
             if before is not None and before.config.node_id != state.config.node_id:
@@ -87,50 +85,50 @@ class DurabilityChecker:
             if name not in self._starts:
                 self._at_its_time(name, partial(self._check_start, name, event.context >> 40))
         elif type(event) is Persisted and event.index and state.log.term_at(event.index) == event.term:
-            story = f"its core was told that entry {event.index} of term {event.term} is durable"
+            story = f"it reported entry {event.index} of term {event.term} as persisted"
             self._promise(name, _Promise(story, state.current_term, 0, event.index, event.term))
             self._note_committed(name, state)
         if isinstance(effects, Effects) and effects.committed:
             last = effects.committed[-1]
-            story = f"it was given entry {last.index} of term {last.term} to apply"
+            story = f"it released entry {last.index} of term {last.term} to be applied"
             self._promise(name, _Promise(story, state.current_term, 0, last.index, last.term))
 
     def _note_committed(self, name: str, state: RaftState) -> None:
         index = min(state.commit_index, state.persisted_index)
         term, known = state.log.term_at(index), self._committed.get(name)
         if term > 0 and (known is None or known.entry < index):
-            story = f"it has committed entry {index} of term {term}"
+            story = f"it committed entry {index} of term {term}"
             promise = _Promise(story, state.current_term, 0, index, term)
             self._at_its_time(name, partial(self._committed.__setitem__, name, promise))
 
     def _check_start(self, name: str, number: int) -> None:
-        """A member numbers what it asks by its starts: a number that comes again gets old answers."""
+        """Check that the incarnation number is new and durable. A reused one would match stale responses."""
         last, self._starts[name] = self._earlier[name], number
         file = self._sim.hosts[name].disk.durable_file(f"{self._data_dir}/member/incarnation")
         kept = 0 if file is None else int(file.durable_bytes() or b"0")
         if self._counts(name) and not last < number <= kept:
-            self._break(name, f"it calls this its start {number}, after {last}, and its disk has {kept}")
+            self._break(name, f"it uses incarnation {number} after {last}, and its disk has {kept}")
 
     def _forget(self, name: str) -> None:
-        """Another member lives on this host, which has promised nothing yet."""
+        """Discard a host's promises because a new member runs on it."""
         for known in (self._votes, self._held, self._committed, self._starts, self._earlier, self._liars):
             known.pop(name, None)
 
     def _check_memory(self, name: str, state: RaftState) -> None:
-        """A member lives again: it must remember what others know."""
+        """Check that a restarted member has recovered its vote and acknowledged entries."""
         vote, held, log = self._votes.get(name), self._held.get(name), state.log
         if self.broken or name in self._liars:
             return
         if vote and (state.current_term, state.voted_for) != (vote.term, vote.vote):
             if state.current_term <= vote.term:
                 now = f"with a vote for {state.voted_for} in term {state.current_term}"
-                self._break(name, f"{vote.story}, and it starts again {now}")
+                self._break(name, f"{vote.story}, but restarted {now}")
         if held and held.term == state.current_term and held.entry > log.base_index:
             if log.term_at(held.entry) != held.entry_term:
-                self._break(name, f"{held.story}, and it starts again with a log up to {log.last_index}")
+                self._break(name, f"{held.story}, but restarted with last index {log.last_index}")
 
     def _overhear(self, process: Process, port: int) -> Callable[[bytes], None] | None:
-        """Who dials a peer port is listened to from its first byte on; None: nobody cares."""
+        """Return a tap for a connection to a peer port, or None for other ports."""
         return _Ear(partial(self._hear, process.host.name)) if port in PEER_PORTS else None
 
     def _hear(self, name: str, message: Message) -> None:
@@ -139,10 +137,10 @@ class DurabilityChecker:
             index, term = message.match_index, message.term
             entry_term = state.log.term_at(index) if message.success and state.current_term == term else 0
             if index and entry_term > 0:
-                story = f"it confirmed entry {index} of term {entry_term} to {message.to:x} in term {term}"
+                story = f"it acknowledged entry {index} of term {entry_term} to {message.to:x} in term {term}"
                 self._promise(name, _Promise(story, term, 0, index, entry_term))
         elif type(message) is VoteRequest and not message.pre_vote:
-            story = f"it stands for election in term {message.term}"
+            story = f"it requested votes in term {message.term}"
             self._promise(name, _Promise(story, message.term, message.sender))
         elif type(message) is VoteReply and message.vote_granted and not message.pre_vote:
             story = f"it voted for {message.to:x} in term {message.term}"
@@ -152,7 +150,7 @@ class DurabilityChecker:
         self._at_its_time(name, partial(self._compare, name, promise))
 
     def _at_its_time(self, name: str, act: Callable[[], None]) -> None:
-        """Act at the moment at which the member does something, which may be simulated ahead of time."""
+        """Call ``act`` at the member's current time, which is ahead of the engine's while it blocks."""
         host = self._sim.hosts[name]
         if host.stalled_until <= self._sim.engine.now:
             act()
@@ -180,51 +178,51 @@ class DurabilityChecker:
             platter.on_names = partial(self._look_again, name)
             platter.on_sync = partial(self._let_fall, name, stream(self._sim.seed, "falls", name))
         elif promise.is_kept_by(disk):
-            return  # what is durable stays so
+            return  # durable data stays durable
         self._look(name, disk, promise)
 
     def _look_again(self, name: str) -> None:
-        """Files have come or gone for good: a member does that in steps, and may fall between any two."""
+        """Recheck after a durable directory change, because a crash may occur between any two of them."""
         disk = self._disks.get(name)
         if disk is not None and self._counts(name):
             self._look(name, disk, *self._said(name))
 
     def _let_fall(self, name: str, rng: random.Random) -> None:
-        """A sync begins: now and then, see what a power cut in it would leave."""
+        """At the start of a random sample of fsyncs, check recovery from a crash image."""
         if rng.random() >= _FALLS or not self._counts(name):
             return
         host = self._sim.hosts[name]
         if host.stalled_until > self._sim.engine.now:
-            return  # simulated ahead of time: what was synced before is not durable yet
+            return  # the host is ahead of virtual time, so its earlier syncs are not durable yet
         try:
             start = imagine_a_fall(host.disk, self._data_dir, rng)
         except TercetError as error:
-            self._break(name, f"it cannot start after a power cut in a sync: {error}")
+            self._break(name, f"it could not recover from a power cut during an fsync: {error}")
             return
         for promise in self._said(name):
             if not promise.is_kept_by(start):
-                self._break(name, f"{promise.story}, and after a power cut in a sync it would have {start}")
+                self._break(name, f"{promise.story}, but a power cut during an fsync would leave {start}")
 
     def _counts(self, name: str) -> bool:
-        """Whether what is on this member's disk is its own doing."""
+        """Return whether to check this member: its disk has not been tampered with and nothing has failed."""
         host = self._sim.hosts[name]
         if host.disk.lying:
             self._liars[name] = None
         return not self.broken and name not in self._liars and host.in_service
 
     def _said(self, name: str) -> list[_Promise]:
-        """What must hold whatever came later."""
+        """Return the promises that no later event can supersede."""
         return [known[name] for known in (self._votes, self._committed) if name in known]
 
     def _look(self, name: str, disk: DurableMember, *promises: _Promise) -> None:
-        """Judge what a power cut would leave now."""
+        """Check the promises against the state that a power cut would leave now."""
         try:
             disk.look()
         except TercetError as error:
-            self._break(name, f"it cannot start after a power cut: {error}")
+            self._break(name, f"it could not recover from a power cut: {error}")
             return
         if problem := disk.problem():
-            self._break(name, f"it cannot start after a power cut: {problem}")
+            self._break(name, f"it could not recover from a power cut: {problem}")
             return
         for promise in promises:
             if not promise.is_kept_by(disk):
@@ -232,11 +230,11 @@ class DurabilityChecker:
                 return
 
     def _break(self, name: str, story: str) -> None:
-        self.broken = self.broken or f"promise of {name} at {self._sim.now:.3f} s not durable: {story}"
+        self.broken = self.broken or f"durability violation on {name} at {self._sim.now:.3f} s: {story}"
 
 
 class _Ear:
-    """Takes the bytes of one connection and tells the Raft messages in them."""
+    """Decodes the bytes sent on one connection and passes the Raft messages to a callback."""
 
     def __init__(self, tell: Callable[[Message], None]) -> None:
         self._tell = tell
@@ -248,7 +246,7 @@ class _Ear:
         self._skip -= skipped
         try:
             frames = self._decoder.feed(data[skipped:]) if self._decoder is not None else []
-        except PeerProtocolError:  # the other side will say what it thinks of that
+        except PeerProtocolError:  # the receiver reports protocol errors
             self._decoder = None
             return
         for frame in frames:

@@ -1,7 +1,7 @@
-"""What a member would find on its disk if the power went now and everything unsynced were lost.
+"""The state that a member would recover if the power failed now and all unsynced data were lost.
 
-Read with the code that a start uses, from the durable bytes alone, and each record once: a look costs little
-when little is new.
+It is decoded from the durable bytes with the production startup code. Each record is read only once, so a
+refresh is cheap when little has changed.
 """
 
 from __future__ import annotations
@@ -21,39 +21,39 @@ __all__ = ["DurableMember"]
 
 
 class DurableMember:
-    """The durable half of a member's data directory: its log, and how far its database has come."""
+    """The durable part of a member's data directory: its WAL and its backend's applied index."""
 
     def __init__(self, disk: SimDisk, data_dir: str) -> None:
         self._disk = disk
         self._folder = wal_folder(data_dir)
         self._backend = posixpath.join(data_dir, "member", "backend")
         self._rows: State | None = None
-        self.meta: Meta | None = None  # of the database; None: it is empty
+        self.meta: Meta | None = None  # backend metadata; None if the backend is empty
         self._forget()
 
     def _forget(self) -> None:
         self.hard_state = HardState()
-        self.base: tuple[int, int] | None = None  # index and term where the log began anew
-        self.first = 1  # index of the first of ``terms``
-        self.terms: list[int] = []  # of the entries
-        self._read: list[Inode] = []  # the segments so far; the last may go on
+        self.base: tuple[int, int] | None = None  # index and term at which the log was reset
+        self.first = 1  # index of ``terms[0]``
+        self.terms: list[int] = []  # terms of the log entries
+        self._read: list[Inode] = []  # segments read so far; the last may still grow
         self._position = Position(0, 0, 0)
 
     @property
     def last(self) -> int:
-        """The last entry of the log, or the one it goes on after."""
+        """The index of the last entry, or of the base if the log is empty."""
         return self.first + len(self.terms) - 1
 
     def term_at(self, index: int) -> int:
-        """The term of an entry in the log; 0 when it is not there."""
+        """Return the term of a log entry, or 0 if it is absent."""
         place = index - self.first
         return self.terms[place] if 0 <= place < len(self.terms) else 0
 
     def look(self) -> None:
-        """Learn what has become durable since the last time.
+        """Read the data that has become durable since the last call.
 
         Raises:
-            Corruption: the log or the database could not be read by a start, either.
+            Corruption: The WAL or backend is unreadable, so startup would fail too.
         """
         inode = self._disk.durable_file(self._backend)
         if isinstance(inode, BackendInode) and inode.durable_state is not self._rows:
@@ -63,7 +63,7 @@ class DurableMember:
             self.meta = None if row is None else decode_meta(row)
         segments = self._disk.durable_folder(self._folder, ".wal")
         if [inode for _, inode in segments[: len(self._read)]] != self._read:
-            self._forget()  # the first were let go: what is left must do without them
+            self._forget()  # the oldest segments were deleted; the rest must suffice
         for name, inode in segments[max(0, len(self._read) - 1) :]:
             self._read_on(name, inode)
 
@@ -85,7 +85,7 @@ class DurableMember:
             self.terms.clear()
         if record.entries:
             first = record.entries[0].index
-            if not self.terms or first < self.first:  # what it replaces may begin in a segment that is gone
+            if not self.terms or first < self.first:  # the overwritten range may start in a deleted segment
                 self.first = first
                 self.terms.clear()
             del self.terms[first - self.first :]
@@ -96,19 +96,19 @@ class DurableMember:
         return f"term {term}, a vote for {vote:x}, and entries {self.first} to {self.last}"
 
     def problem(self) -> str:
-        """Why a start would refuse what there is (``net.startup.reconcile``); "" when it would not."""
+        """Return the reason why startup (``net.startup.reconcile``) would reject this state, or ""."""
         meta = self.meta
         if self.base is not None and self.base[0] > (0 if meta is None else meta.index):
             there = "nothing" if meta is None else f"entry {meta.index}"
-            return f"its log goes on after entry {self.base[0]}, its database has come to {there}"
+            return f"its log starts after entry {self.base[0]}, but its backend has applied {there}"
         if meta is None or (meta.installed and self.base != (meta.index, meta.term)):
-            return ""  # nothing but the log counts, or the log is about to be void
+            return ""  # only the log matters, or the log is about to be discarded
         if self.terms and self.first > meta.base_index + 1:
-            return f"its log begins with entry {self.first}, its database needs it after {meta.base_index}"
+            return f"its log starts at entry {self.first}, but its backend needs all after {meta.base_index}"
         if self.last < meta.index and (self.terms or meta.index > (self.base or (meta.base_index,))[0]):
-            return f"its log ends with entry {self.last}, its database with {meta.index}"
+            return f"its log ends at entry {self.last}, but its backend has applied {meta.index}"
         return ""
 
     def holds(self, index: int, term: int) -> bool:
-        """A start would bring this entry back, or a snapshot that stands for it."""
+        """Return whether recovery would restore this entry or a snapshot that covers it."""
         return self.term_at(index) == term or (self.meta is not None and index <= self.meta.index)

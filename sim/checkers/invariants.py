@@ -1,23 +1,26 @@
-"""The five properties of Raft's figure 3, checked after every step and only where something changed.
+"""Incremental checks of the five safety properties in figure 3 of the Raft paper, run after every step.
 
-One object watches all nodes of a cluster. It remembers each node's last state, so its work is in
-proportion to what a step changed, and most steps change nothing that matters here.
+One object observes all nodes of a cluster. It stores each node's previous state, so the cost of a check is
+proportional to what the step changed.
 
-1. Election safety: at most one leader in a term.
-2. Leader append-only: a leader never replaces or removes entries of its own log.
-3. Log matching: an entry is known by index and term; its data and the term before it are the same in
-   every log. By induction two logs that share an entry agree in everything before it.
-4. Leader completeness: a leader's log holds every entry committed in an earlier term.
-5. State machine safety: no two nodes commit different entries at one index.
+1. Election safety: at most one leader per term.
+2. Leader append-only: a leader never overwrites or deletes entries in its log.
+3. Log matching: entries with the same index and term have the same data and the same preceding term. By
+   induction, two logs that share an entry agree on all earlier entries.
+4. Leader completeness: a leader's log contains every entry committed in an earlier term.
+5. State machine safety: no two nodes commit different entries at the same index.
 
-And those that the drivers rely on: a leader's match index is true, its own too; nobody takes for durable what
-is still to be written, however its log was cut back; all nodes come to the same configuration at one entry, a
-snapshot stands for committed entries only, a term never falls, ``commit_index`` never falls within one life
-of a node and never runs beyond its log, a confirmed read index is not older than what anybody had committed
-when the read was asked. What a leader would answer at once is looked at when nobody asks, too: the core is
-pure, so a question changes nothing.
+It also checks invariants that the drivers rely on:
 
-Source: Ongaro and Ousterhout 2014, figure 3; thesis 6.4 for the last.
+- A leader's match indexes, including its own, are accurate.
+- No node treats an unwritten entry as durable, even after log truncation.
+- All nodes derive the same configuration from the same entry.
+- A snapshot covers only committed entries.
+- Terms never decrease. Within an incarnation, ``commit_index`` never decreases or exceeds the log.
+- A confirmed read index covers everything committed on any node when the read was requested. The core is
+  pure, so a leader's immediate response is also probed when no read is pending.
+
+Source: Ongaro and Ousterhout 2014, figure 3; section 6.4 of Ongaro's thesis for reads.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ _NOBODYS_QUESTION = ReadIndex(0)
 
 
 class Violation(Exception):
-    """A property does not hold. ``rule`` is its short name, ``text`` the story."""
+    """A violated property. ``rule`` is its short name and ``text`` gives the details."""
 
     def __init__(self, rule: str, text: str) -> None:
         super().__init__(f"{rule}: {text}")
@@ -52,8 +55,11 @@ class Violation(Exception):
 
 
 def _keeps_to_itself(state: RaftState) -> bool:
-    """A leader that elected itself alone, whose term is not on its disk yet: nobody has heard of it and its
-    entries. After a crash it, or another, may well lead that term (``core.raft.replication``)."""
+    """Return whether this is a single-voter leader that has not yet persisted its term.
+
+    No other node has seen its term or entries, so after a crash any node may lead that term again
+    (``core.raft.replication``).
+    """
     configuration = state.configuration
     return (
         state.role == _LEADER
@@ -64,19 +70,19 @@ def _keeps_to_itself(state: RaftState) -> bool:
 
 
 class Invariants:
-    """Watches every step of every node of one cluster; raises ``Violation`` at the first breach."""
+    """Checks every step of every node of one cluster, and raises ``Violation`` at the first failure."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, int] = {}  # term -> node
-        self.committed: list[Entry] = []  # what anybody committed; position k holds index k + 1
+        self.committed: list[Entry] = []  # entries committed on any node; position k holds index k + 1
         self._commit_terms: list[int] = []  # the committing node's term, aligned with ``committed``
-        self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}  # (index, term) -> (term before, data)
+        self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}  # (index, term) -> (previous term, data)
         self._states: dict[int, RaftState] = {}
-        self._reads: dict[int, tuple[int, int]] = {}  # context -> (asker, floor)
-        self._configurations: dict[int, SnapshotMeta] = {}  # by the index of the entry that made them
+        self._reads: dict[int, tuple[int, int]] = {}  # context -> (requester, minimum read index)
+        self._configurations: dict[int, SnapshotMeta] = {}  # by the index of their entry
 
     def restarted(self, node_id: int, state: RaftState) -> None:
-        """A node begins a life with ``state``: what it remembers must agree with everybody else."""
+        """Check the state that a node starts with against the rest of the cluster."""
         log = state.log
         self._check_entries(node_id, state, log.entries(log.base_index + 1, log.last_index))
         self._states[node_id] = state
@@ -84,13 +90,15 @@ class Invariants:
             self._check_commit(node_id, 0, state)
 
     def observe(self, node_id: int, after: RaftState, effects: Effects) -> None:
-        """One step of a node led to ``after`` with ``effects``."""
+        """Check a step that produced the state ``after`` and ``effects``."""
         before = self._states[node_id]
         if after is before:
             return
         self._states[node_id] = after
         if after.current_term != before.current_term and after.current_term < before.current_term:
-            raise Violation("term", f"node {node_id} fell from {before.current_term} to {after.current_term}")
+            raise Violation(
+                "term", f"node {node_id} regressed from {before.current_term} to {after.current_term}"
+            )
         if after.log is not before.log:
             if effects.entries:
                 _check_durable(node_id, before, after, effects.entries[0].index)
@@ -118,32 +126,32 @@ class Invariants:
             self._check_configuration(node_id, effects.configuration)
 
     def read_asked(self, node_id: int, context: int) -> None:
-        """A client of ``node_id`` asks now; ``context`` is unique in the whole run."""
+        """Record a read request on ``node_id``. ``context`` must be unique in the run."""
         self._reads[context] = (node_id, len(self.committed))
 
     def read_confirmed(self, node_id: int, context: int, read_index: int) -> None:
-        """The answer must cover all that was committed anywhere when the read was asked."""
+        """Check that a read index covers everything committed when the read was requested."""
         asker, floor = self._reads.get(context, (0, 0))
         if asker != node_id:
-            raise Violation("read", f"node {node_id} got an answer to read {context} of node {asker}")
+            raise Violation("read", f"node {node_id} received the response to read {context} of node {asker}")
         if read_index < floor:
             raise Violation(
                 "read linearizability",
-                f"node {node_id} may read at {read_index}, but {floor} was committed when it asked",
+                f"node {node_id} got read index {read_index}, but {floor} was committed before the request",
             )
 
     def ask(self, node_id: int, state: RaftState) -> None:
-        """Nobody asks to read now; if somebody did, who answers at once must know all that is committed.
+        """Probe a leader with a hypothetical read: an immediate response must cover all committed entries.
 
-        Not for a moment at which time has passed that the leader was not told of.
+        Call this only when the leader has received the ticks for all elapsed time.
         """
         if state.role != _LEADER or state.commit_index >= len(self.committed):
             return
         for read in step(state, _NOBODYS_QUESTION).effects.reads:
             raise Violation(
                 "read linearizability",
-                f"node {node_id} would answer reads at {read.read_index} in term {state.current_term}, but "
-                f"{len(self.committed)} is committed",
+                f"node {node_id} would serve reads at index {read.read_index} in term "
+                f"{state.current_term}, but {len(self.committed)} is committed",
             )
 
     def _check_append_only(self, node_id: int, before: RaftState, after: RaftState, effects: Effects) -> None:
@@ -157,13 +165,13 @@ class Invariants:
         known = self._entries
         previous = after.log.term_at(entries[0].index - 1)
         if previous == 0 and entries[0].index > 1:
-            return  # the base of a log whose first entry was forgotten without its term
+            return  # the term of the log's base is unknown
         for entry in entries:
             mine = (previous, entry.data)
             theirs = known.setdefault((entry.index, entry.term), mine)
             if theirs is not mine and theirs != mine:
                 place = f"index {entry.index} of term {entry.term}"
-                raise Violation("log matching", f"node {node_id} holds {mine} at {place}, another {theirs}")
+                raise Violation("log matching", f"node {node_id} has {mine} at {place}, another has {theirs}")
             previous = entry.term
 
     def _check_elected(self, node_id: int, after: RaftState) -> None:
@@ -174,7 +182,7 @@ class Invariants:
         log = after.log
         for entry, commit_term in zip(self.committed, self._commit_terms, strict=True):
             if entry.index < log.base_index:
-                continue  # a snapshot stands for it, of committed entries only
+                continue  # covered by a snapshot, which contains only committed entries
             if commit_term < term and log.term_at(entry.index) != entry.term:
                 raise Violation(
                     "leader completeness",
@@ -185,7 +193,7 @@ class Invariants:
     def _check_commit(self, node_id: int, old_commit: int, after: RaftState) -> None:
         commit = after.commit_index
         if commit < old_commit:
-            raise Violation("commit index", f"node {node_id} fell from {old_commit} to {commit}")
+            raise Violation("commit index", f"node {node_id} regressed from {old_commit} to {commit}")
         if commit > after.log.last_index:
             raise _beyond_log(node_id, after)
         committed = self.committed
@@ -205,10 +213,10 @@ class Invariants:
                 )
 
     def _check_base(self, node_id: int, state: RaftState) -> None:
-        """A snapshot stands for committed entries only, and for the right ones."""
+        """Check that a snapshot covers only committed entries and has the right term."""
         base, term = state.log.base_index, state.log.base_term
         if base > len(self.committed):
-            story = f"node {node_id} has a snapshot up to {base} of {len(self.committed)} committed entries"
+            story = f"node {node_id} has a snapshot at {base}, but only {len(self.committed)} is committed"
             raise Violation("snapshot", story)
         if term and self.committed[base - 1].term != term:
             right = self.committed[base - 1].term
@@ -216,7 +224,7 @@ class Invariants:
             raise Violation("snapshot", story)
 
     def _check_matches(self, before: RaftState, after: RaftState) -> None:
-        """A match index newly raised is true: the member's log agrees with the leader's up to there."""
+        """Check that each follower's log matches the leader's up to its newly advanced match index."""
         assert after.leadership is not None
         progress = after.leadership.progress
         known: tuple[Progress, ...] = () if before.leadership is None else before.leadership.progress
@@ -229,8 +237,8 @@ class Invariants:
                 continue
             other = self._states.get(peer.node_id)
             if other is after and match > after.persisted_index:
-                story = f"leader {peer.node_id} counts itself for {match} entries"
-                raise Violation("match index", f"{story}, its disk has {after.persisted_index}")
+                story = f"leader {peer.node_id} has match index {match} for itself"
+                raise Violation("match index", f"{story}, but persisted only {after.persisted_index}")
             if match == 0 or other is None or other is after or other.current_term > after.current_term:
                 continue
             log = other.log
@@ -240,39 +248,39 @@ class Invariants:
                 ends = f"that log ends at {log.last_index}"
                 raise Violation(
                     "match index",
-                    f"leader {after.config.node_id} believes that node {peer.node_id} holds its log up to "
-                    f"{match}, but {ends if log.last_index < match else 'there the two logs differ'}",
+                    f"leader {after.config.node_id} has match index {match} for node {peer.node_id}, but "
+                    f"{ends if log.last_index < match else 'the logs differ at that index'}",
                 )
 
     def _check_configuration(self, node_id: int, meta: SnapshotMeta) -> None:
-        """Every node that applies one entry comes to the same configuration, in touch with the one before."""
+        """Check that all nodes derive the same configuration from the same entry."""
         known = self._configurations.setdefault(meta.index, meta)
         if known != meta:
-            story = f"node {node_id} comes to {meta} where another came to {known}"
+            story = f"node {node_id} derived {meta}, but another node derived {known}"
             raise Violation("configuration", story)
 
 
 def _check_durable(node_id: int, before: RaftState, after: RaftState, first: int) -> None:
-    """Entries from ``first`` on are to be written now: neither they nor older ones are durable by that."""
+    """Check that queuing entries from ``first`` for writing does not mark any entry as durable."""
     if after.persisted_index > min(before.persisted_index, first - 1):
-        story = f"node {node_id} takes its log for durable up to {after.persisted_index}"
-        story += f", has written it up to {before.persisted_index}, and is to write from {first} on"
+        story = f"node {node_id} treats its log as durable up to {after.persisted_index}"
+        story += f", but persisted {before.persisted_index} and must still write from {first}"
         raise Violation("durable", story)
 
 
 def check_decided(node_id: int, leader: RaftState) -> None:
-    """Joint safety: a leader commits what a majority of each group of its configuration holds, no less."""
+    """Check joint safety: a committed entry is on a majority of each voter set of the configuration."""
     assert leader.leadership is not None
     commit, configuration = leader.commit_index, leader.configuration
     held = [peer.node_id for peer in leader.leadership.progress if peer.match_index >= commit]
     for group in (configuration.voters, configuration.outgoing):
         if group and 2 * sum([voter in held for voter in group]) <= len(group):
-            story = f"leader {node_id} committed {commit}, held by {held} only, of the voters {list(group)}"
+            story = f"leader {node_id} committed {commit}, stored only on {held} of voters {list(group)}"
             raise Violation("joint safety", story)
 
 
 def voted_for(message: Message) -> int:
-    """Whom the sender says to have voted for in the message's term; 0: nobody. Candidates have their own."""
+    """Return the node that the message shows the sender voted for, or 0. A candidate votes for itself."""
     if isinstance(message, VoteReply) and message.vote_granted and not message.pre_vote:
         return message.to
     return message.sender if isinstance(message, VoteRequest) and not message.pre_vote else 0

@@ -1,10 +1,10 @@
-"""What the core must bring to an end by itself, counted in its own ticks while the faults are still on.
+"""Liveness bounds on the Raft core's timeouts, measured in its own ticks while faults are active.
 
-After healing everything works again, and hides that a member waited for ever. So there are three bounds:
+Healing would hide a member that had been waiting forever, so three bounds are checked during the run:
 
-1. A transfer of leadership is given up after an election timeout; no proposal is taken until then.
-2. A voter that hears nobody stands for election within two timeouts, or says why it may not.
-3. A leader that does not hear a majority steps down; three timeouts are more than it needs.
+1. A leadership transfer, which blocks proposals, is aborted after an election timeout.
+2. A voter that receives no messages starts an election within two timeouts, or reports why it cannot.
+3. A leader that loses contact with a quorum steps down within three timeouts.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ _LEADER = int(Role.LEADER)
 
 
 class _Clock:
-    """A member's ticks in its present life."""
+    """Tick counters for a member's current incarnation."""
 
     __slots__ = ("began", "heard", "ticks", "transfer")
 
     def __init__(self) -> None:
         self.ticks = 0
-        self.began = 0  # when it took its role, or was allowed to wait on
-        self.transfer = 0  # ticks of the present transfer
-        self.heard: dict[int, int] = {}  # when each other member was heard last
+        self.began = 0  # tick of the last role change or justified wait
+        self.transfer = 0  # duration of the current leadership transfer
+        self.heard: dict[int, int] = {}  # tick of the last message from each peer
 
 
 class LivenessChecker:
-    """A ``cluster.StepListener``; the first wait that is too long counts (``broken``)."""
+    """A ``cluster.StepListener``. ``broken`` describes the first bound that was exceeded."""
 
     def __init__(self) -> None:
         self.broken = ""
@@ -57,20 +57,23 @@ class LivenessChecker:
         leadership = state.leadership
         clock.transfer = clock.transfer + 1 if leadership is not None and leadership.transfer_target else 0
         waited = clock.ticks - clock.began
-        if clock.transfer > 2 * timeout:  # one that replaces another begins anew
-            self._break(name, f"hands leadership over for {clock.transfer} ticks and takes no proposals")
+        if clock.transfer > 2 * timeout:  # a transfer that replaces another restarts the timeout
+            self._break(name, f"leadership transfer has blocked proposals for {clock.transfer} ticks")
         if state.role == _FOLLOWER and waited > 2 * timeout + 1 and node_id in state.configuration.voters:
             if all(clock.ticks - heard > 2 * timeout + 1 for heard in clock.heard.values()):
-                self._break(name, f"has heard nobody for {2 * timeout + 2} ticks and does not stand")
+                self._break(
+                    name, f"follower received no message for {2 * timeout + 2} ticks and did not campaign"
+                )
         if state.role == _LEADER and state.config.check_quorum:
             lately = [
-                # Who has just been taken in has as long to answer as everybody.
+                # A newly added member gets the full timeout to respond.
                 member == node_id or clock.ticks - clock.heard.setdefault(member, clock.ticks) <= 3 * timeout
                 for member in state.configuration.members
             ]
             if waited > 3 * timeout and not reached(state.configuration, lately):
-                self._break(name, f"leads term {state.current_term} without having heard a majority "
-                                  f"for {3 * timeout} ticks")  # fmt: skip
+                self._break(
+                    name, f"leader of term {state.current_term} had no quorum contact for {3 * timeout} ticks"
+                )
 
     def _break(self, name: str, story: str) -> None:
-        self.broken = self.broken or f"invariant broken on {name}: patience: it {story}"
+        self.broken = self.broken or f"liveness violation on {name}: {story}"

@@ -1,8 +1,8 @@
-"""The program of a twin: another interpreter that applies the same entries under circumstances of its own.
+"""The replay subprocess of the determinism checker: applies entries under controlled conditions.
 
-It answers each list of entries on its standard input with what they did to users' machines. Its clock stands
-still at a time that it is told, its hash seed comes from the environment; and it may do every command twice,
-the first time for nothing, so that what a machine keeps outside of its fields shows.
+It reads lists of entries from standard input and responds with their effects on user state machines. Its
+clock is frozen at a given time, and its hash seed comes from the environment. It can also run every command
+twice and discard the first result, which exposes state stored outside a state machine's fields.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ["ClassRef", "Doing", "Task", "receive", "send"]
 
 
 class ClassRef(msgspec.Struct, frozen=True):
-    """Where a class is."""
+    """The location of an importable class."""
 
     module: str
     file: str
@@ -35,27 +35,27 @@ class ClassRef(msgspec.Struct, frozen=True):
 
 
 class Task(msgspec.Struct, frozen=True):
-    """What a twin is told first."""
+    """The first message to a replay process."""
 
-    path: list[str]  # to import from
+    path: list[str]  # import path
     places: list[ClassRef]
-    clock: float  # Unix seconds at which it is started, and stays
+    clock: float  # frozen clock value, in Unix seconds
     twice: bool
 
 
-#: What one entry did: its index, the answer, and the rows that it changed.
+#: The effect of one entry: (index, response, changed rows).
 Doing: TypeAlias = tuple[int, bytes, list[tuple[bytes, bytes | None]]]
 
 
 def send(pipe: IO[bytes], value: object) -> None:
-    """Write a message."""
+    """Write a length-prefixed message."""
     data = msgspec.msgpack.encode(value)
     pipe.write(len(data).to_bytes(4, "big") + data)
     pipe.flush()
 
 
 def receive(pipe: IO[bytes], kind: Any) -> Any:
-    """Read a message; None at the end."""
+    """Read a message, or return None at EOF."""
     head = pipe.read(4)
     return msgspec.msgpack.decode(pipe.read(int.from_bytes(head, "big")), type=kind) if head else None
 
@@ -70,7 +70,7 @@ def _load(place: ClassRef) -> type[StateMachine]:
 
 
 class _Twice(Definition):
-    """Does every command twice; only the second time counts."""
+    """Runs every command twice and discards the first result."""
 
     def function(self, method: str, version: int) -> Function:
         found = super().function(method, version)
@@ -82,7 +82,7 @@ class _Twice(Definition):
 def _again(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def act(machine: StateMachine, *arguments: Any, **named: Any) -> Any:
-        with suppress(Exception):  # it will come again
+        with suppress(Exception):  # the second run raises it again
             function(machine, *arguments, **named)
         machine._state.forget()
         return function(machine, *arguments, **named)
@@ -102,17 +102,17 @@ def _apply(definitions: list[Definition], entries: list[Entry]) -> list[Doing]:
 
 
 def main() -> None:
-    """Serve until the input ends."""
+    """Serve requests until EOF."""
     inbox, outbox = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # what users' code prints
-    import time_machine  # only here: who talks to a twin needs no other clock
+    os.dup2(2, 1)  # redirect user code's output to stderr
+    import time_machine  # imported late: the parent process does not need it
 
     task: Task = receive(inbox, Task)
     sys.path[:] = task.path
     with time_machine.travel(task.clock, tick=False):
         make = _Twice if task.twice else definition_of
         definitions = [make(_load(place)) for place in task.places]
-        with suppress(BrokenPipeError):  # who asked does not wait any more
+        with suppress(BrokenPipeError):  # the parent has exited
             while (entries := receive(inbox, list[Entry])) is not None:
                 send(outbox, _apply(definitions, entries))
 

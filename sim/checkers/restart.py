@@ -1,12 +1,12 @@
-"""A member is what it would be if it started now: its memory is compared with what its disk makes of it.
+"""Restart checker: a member's in-memory state must equal the state that it would load from disk.
 
-What is wrong on a disk shows in a member's next life only, and in the end (``sim.checkers.convergence``) it
-has often been written anew. So now and then, when a commit has brought all that is applied to disk, the
-member of a start is built beside the living one, and both must hold the same.
+Bad data on disk shows only after a restart, and is often overwritten before the final convergence check
+(``sim.checkers.convergence``). So periodically, after a commit has persisted all applied entries, this loads
+a second state machine from the backend and compares it with the live one.
 
-What a member has worked out once and kept is on no disk: a newborn works it out again. So whenever users or
-roles have changed, each user is tried on every range that was ever granted, by the living store and by one
-that has just read the same rows.
+Caches are not persisted, and a restarted member rebuilds them. Whenever users or roles change, each user's
+permissions on previously granted ranges are therefore compared between the live auth store and a freshly
+loaded one.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from tercet.net.node.node import Node
 
 __all__ = ["EVERY_SECONDS", "RestartChecker"]
 
-#: Of virtual time, between two looks at a member's disk.
+#: Minimum virtual time between two checks of a member's disk.
 EVERY_SECONDS: Final = 0.5
-_SPANS_MAX: Final = 16  # ranges that users are tried with, the newest
+_SPANS_MAX: Final = 16  # number of most recently granted ranges to check
 _KINDS: Final = {0: "read", 1: "write"}
 
 
 def _dicts(machine: Machine) -> dict[str, list[object]]:
-    """The keys of each dict in users' machines, in their order, which rows alone do not tell."""
+    """Return the key order of each dict in user state machines, which the rows alone do not show."""
     custom = machine.custom
     return {
         f"{name}.{table}": list(custom._state(name).load(table))
@@ -43,11 +43,11 @@ def _dicts(machine: Machine) -> dict[str, list[object]]:
 
 
 class RestartChecker:
-    """A ``cluster.StepListener``; the first difference counts (``broken``).
+    """A ``cluster.StepListener``. ``broken`` describes the first difference.
 
     Args:
-        node_of: gives what started last on a host, None before anything has.
-        now: virtual seconds.
+        node_of: Returns the node that started last on a host, or None before the first start.
+        now: Returns virtual time in seconds.
     """
 
     def __init__(self, node_of: Callable[[str], Node | None], now: Callable[[], float]) -> None:
@@ -56,8 +56,8 @@ class RestartChecker:
         self._node_of, self._now = node_of, now
         self._known: dict[str, Node] = {}
         self._due: dict[str, float] = {}
-        self._revisions: dict[str, int] = {}  # of users and roles, as last seen
-        self._spans: dict[tuple[bytes, bytes], None] = {}  # that some role has had
+        self._revisions: dict[str, int] = {}  # last seen auth revision, by host
+        self._spans: dict[tuple[bytes, bytes], None] = {}  # ranges ever granted to a role
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if type(event) is not Applied:
@@ -74,7 +74,7 @@ class RestartChecker:
             self._try_users(name, auth)
 
     def _look(self, name: str, node: Node) -> None:
-        """A commit has ended."""
+        """Compare memory with disk after a backend commit."""
         keeper, machine = node.keeper, node.machine
         if self.broken or keeper is None or self._now() < self._due.get(name, 0.0):
             return
@@ -87,11 +87,11 @@ class RestartChecker:
             resident.fetch, resident.fetch_all = own.fetch, own.fetch_all
             same = newborn.digest() == machine.digest() and _dicts(newborn) == _dicts(machine)
         except (TercetError, OSError):
-            return  # its disk fails: the member will find out by itself
+            return  # a disk fault, which the member will detect itself
         self.compared += 1
         if not same:
             place = f"at entry {machine.applied_index}"
-            self.broken = f"data differ: {name} does not hold {place} what its disk has"
+            self.broken = f"state divergence: memory and disk of {name} differ {place}"
 
     def _try_users(self, name: str, auth: AuthStore) -> None:
         for role in auth.roles.values():
@@ -105,5 +105,5 @@ class RestartChecker:
         for user, span, kind in product(auth.users, list(self._spans)[-_SPANS_MAX:], _KINDS):
             lives, begins = (one.permits(user, *span, kind) for one in (auth, newborn))
             if lives != begins and not self.broken:
-                what = f"{name} lets {user!r} {_KINDS[kind]} {span}: {lives}, after a start {begins}"
-                self.broken = f"data differ: {what}"
+                what = f"{name} lets {user!r} {_KINDS[kind]} {span}: {lives}, but after a restart: {begins}"
+                self.broken = f"state divergence: {what}"

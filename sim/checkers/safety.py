@@ -1,4 +1,4 @@
-"""Raft's figure 3, watched at every step of a simulated run, each step at the time at which it happens."""
+"""Check the safety properties of the Raft paper's figure 3 at every step of a run, in virtual time order."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ P = ParamSpec("P")
 
 
 class _Step(NamedTuple):
-    """One that a program takes at ``due`` (virtual ns), after the call that blocks it."""
+    """A step that takes effect at ``due`` (virtual ns), after a blocking call."""
 
     due: int
     process: Process
@@ -29,10 +29,10 @@ class _Step(NamedTuple):
 
 
 class SafetyChecker:
-    """Watches the members' cores for breaches of Raft's figure 3; the first one counts.
+    """Checks the members' Raft cores and records the first safety violation.
 
-    A member that blocks is simulated ahead of time: what it does then counts when its time comes, and never
-    if it dies before.
+    A blocked member is simulated ahead of time. Its steps are checked when virtual time reaches them, and
+    discarded if it dies first.
     """
 
     def __init__(self, sim: SimWorld) -> None:
@@ -57,7 +57,7 @@ class SafetyChecker:
             self._observe(name, event, effects, state)
 
     def _follow_reads(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        """A read may not miss what anybody had committed when it was asked. Contexts are a member's own."""
+        """Check that reads cover all earlier commits. Read contexts are unique only per member."""
         node_id = state.config.node_id
         if type(event) is ReadIndex:
             self._invariants.read_asked(node_id, event.context << 64 | node_id)
@@ -66,7 +66,7 @@ class SafetyChecker:
             self._judge(name, self._invariants.read_confirmed, node_id, context, read.read_index)
 
     def finish(self) -> list[str]:
-        """What was found in the whole run: at most one story."""
+        """Check the remaining steps and return the run's violations (at most one)."""
         self._catch_up(self._sim.engine.now)
         return self._violations
 
@@ -85,7 +85,7 @@ class SafetyChecker:
         else:
             assert isinstance(effects, Effects)
             self._judge(name, self._invariants.observe, state.config.node_id, state, effects)
-            if type(event) is Receive:  # the loop has told the core what time it is
+            if type(event) is Receive:  # the core has received all due ticks
                 self._judge(name, self._invariants.ask, state.config.node_id, state)
 
     def _judge(self, name: str, rule: Callable[P, None], *facts: P.args, **more: P.kwargs) -> None:
@@ -94,4 +94,4 @@ class SafetyChecker:
         try:
             rule(*facts, **more)
         except Violation as violation:
-            self._violations.append(f"invariant broken on {name}: {violation}")
+            self._violations.append(f"safety violation on {name}: {violation}")

@@ -31,6 +31,6 @@ class ServingChecker:
             self._highest[node.member_id] = applied
         elif applied < before and node.serves_clients and not self.broken:
             self.broken = (
-                f"invariant broken on {name}: monotonic state: it serves clients at applied index {applied}, "
-                f"but had applied index {before} before its restart"
+                f"safety violation on {name}: monotonic state: it serves clients at applied index "
+                f"{applied}, but had applied index {before} before its restart"
             )

@@ -1,9 +1,8 @@
-"""Members hold the same state at the same entry, again and again while a run goes on.
+"""State checker: members must have the same state at the same applied index throughout a run.
 
-What differs in the end is found in the end (``sim.checkers.convergence``); but a lease may have run out by
-then, a key may be written anew, a snapshot may have put a member right. So every few entries a member's
-whole state is hashed, and whoever stops at the same entry later must come to the same hash, the member
-itself in its next life included.
+The final convergence check (``sim.checkers.convergence``) misses divergence that a lease expiry, an overwrite
+or a snapshot has since erased. So each member's whole state is hashed periodically, and any member that later
+stops at the same index, including the same member after a restart, must have the same hash.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from tercet.net.node.node import Node
 
 __all__ = ["EVERY", "StateChecker"]
 
-#: Entries after which a member is hashed where nobody was before.
+#: Number of entries after which a member is hashed even if there is no hash to compare with.
 EVERY: Final = 64
 
 
 class StateChecker:
-    """A ``cluster.StepListener``; the first difference counts.
+    """A ``cluster.StepListener``. ``broken`` describes the first difference.
 
-    ``node_of`` gives what started last on a host, None before anything has.
+    ``node_of`` returns the node that started last on a host, or None before the first start.
     """
 
     def __init__(self, node_of: Callable[[str], Node | None]) -> None:
@@ -34,8 +33,8 @@ class StateChecker:
         self._node_of = node_of
         self._due: dict[str, int] = {}  # the next index to be hashed, by host
         self._present: dict[str, Node | None] = {}
-        self._gone: dict[str, Node | None] = {}  # of the life before the present one
-        self._hashes: dict[int, tuple[str, bytes]] = {}  # by index: who came first, and what it held
+        self._gone: dict[str, Node | None] = {}  # the previous incarnation's node
+        self._hashes: dict[int, tuple[str, bytes]] = {}  # index -> (first host to reach it, its hash)
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if event is None:
@@ -47,17 +46,17 @@ class StateChecker:
             return
         node = self._node_of(name)
         if node is None or node is self._gone.get(name) or node.machine.applied_index != event.index:
-            return  # it starts
+            return  # still starting
         if node.applies_in_steps:
             return
         self._present[name] = node
         try:
             found = node.machine.digest()
         except (TercetError, OSError):
-            return  # its disk fails: the member will find out by itself
+            return  # a disk fault, which the member will detect itself
         self._due[name] = event.index + EVERY
         first, known = self._hashes.setdefault(event.index, (name, found))
         self.compared += first != name
         if known != found:
-            told = f"{name} holds {found.hex()}, {first} {known.hex()}"
-            self.broken = f"data differ: at entry {event.index} {told}"
+            told = f"{name} has {found.hex()}, {first} has {known.hex()}"
+            self.broken = f"state divergence: at entry {event.index} {told}"

@@ -1,4 +1,4 @@
-"""Who looks at every step that members take in one run, and what they say in the end."""
+"""The set of checkers that observe every step of a run."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ __all__ = ["Checkers"]
 
 
 class Checkers:
-    """The judges of one run.
+    """The checkers of one run.
 
     Args:
-        node: gives a member's node by its name; None: it is down.
-        machines: of users, which the members have.
+        node: Returns a member's node by name, or None if it is down.
+        machines: The user state machines that the members run.
     """
 
     def __init__(
@@ -44,18 +44,18 @@ class Checkers:
         self._frozen: list[str] | None = None
         self._machines = machines
         self._log = CommittedLog()
-        #: To be told of each step.
+        #: Must be called after every step.
         self.listeners: tuple[StepListener, ...] = (self._watch, *self._judges)
         if machines:
             self.listeners += (self._log,)
 
     def freeze(self) -> bool:
-        """Ignore later differences between members, which are injected; return whether all is well so far."""
+        """Ignore later divergence, which is injected on purpose. Return whether all checks have passed."""
         self._frozen = [judge.broken for judge in self._judges]
         return not any(self._frozen)
 
     def problems(self) -> list[str]:
-        """What is wrong, once the run is over."""
+        """Return all violations. Call this after the run."""
         chance = find_chance(self._machines, self._log.entries())
         broken = self._frozen or [judge.broken for judge in self._judges]
         return [*self._watch.finish(), *filter(None, [*broken, chance])]

@@ -1,16 +1,16 @@
-"""The engine: one ``trio.run`` whose clock is a heap of events.
+"""Discrete-event simulation engine: one ``trio.run`` whose clock is an event heap.
 
-Trio asks its clock how long to sleep only when no task is runnable. At that moment ``Engine`` takes the
-next entry (time, sequence, function, argument) off its heap, moves virtual time there and calls the
-function; so deliveries, fsync completions, timers and faults all happen in one total order, and no real
-time passes. Virtual time is an integer of nanoseconds from 0; ``trio.current_time()`` shows it in seconds
-and native Trio deadlines are honoured, so third-party code runs, too.
+Trio asks its clock how long to sleep only when no task is runnable. ``Engine`` then pops the next entry
+(time, sequence, function, argument), advances virtual time to it and calls the function. Deliveries, fsync
+completions, timers and faults therefore happen in one total order, and no real time passes. Virtual time is
+an integer number of nanoseconds from 0. ``trio.current_time()`` reports it in seconds and native Trio
+deadlines work, so third-party code runs too.
 
-A function that is called returns False when it made nothing runnable; then the next one follows at once
-without a turn of Trio's loop. Whatever else it returns lets Trio run.
+An event function returns False if it made no task runnable, and the next event then follows without a Trio
+loop iteration. Any other result yields to Trio.
 
-Every call and every note of a port goes into a rolling digest, always. ``full_log`` keeps the records,
-too: the way to find where two runs part.
+Every event and every note from a port is added to a rolling digest. ``full_log`` also stores the records,
+which shows where two runs diverge.
 """
 
 from __future__ import annotations
@@ -39,24 +39,24 @@ SECOND = 1_000_000_000
 T = TypeVar("T")
 EventFunction: TypeAlias = Callable[[Any], object]
 
-_TURN_LIMIT = 2_000_000  # turns of Trio's loop without virtual time moving: a task spins
-_COLLECT_EVERY = 200_000  # events between garbage collections; a count, because time is not ours to ask
+_ITERATION_LIMIT = 2_000_000  # loop iterations without virtual time advancing that count as a livelock
+_COLLECT_EVERY = 200_000  # events between garbage collections; a count, because real time is nondeterministic
 _FLUSH_WORDS = 16_384
-_IDLE_LIMIT = 25  # how often Trio may find nothing to do in a row
+_IDLE_LIMIT = 25  # consecutive idle iterations that count as a deadlock
 
 
 class SimulationStuck(RuntimeError):
-    """Every task waits and no event will ever come."""
+    """Deadlock: all tasks are blocked and no event is pending."""
 
 
 class Livelock(RuntimeError):
-    """Tasks keep running while virtual time stands still."""
+    """Tasks keep running, but virtual time does not advance."""
 
 
 def seconds_to_ns(seconds: float) -> int:
-    """Seconds >= 0 as whole nanoseconds; infinity becomes some 290 years.
+    """Convert seconds >= 0 to whole nanoseconds. Infinity becomes about 290 years.
 
-    More than nothing is at least one: who waits for the rest of a time-out must see it pass.
+    A positive duration is at least 1 ns, so that waiting for the remainder of a timeout advances time.
     """
     if seconds >= 9e9:
         return 9_000_000_000 * SECOND
@@ -64,13 +64,13 @@ def seconds_to_ns(seconds: float) -> int:
 
 
 class Engine(trio.abc.Clock):
-    """Virtual time and the heap of events of one simulation. Good for one ``run``.
+    """Virtual time and the event heap of one simulation. Supports a single ``run``.
 
     Args:
-        seed: orders tasks; every other draw comes from named streams of the same seed.
-        full_log: keep every record in ``log`` (slow, much memory).
-        stand_ins: what answers for the real machine instead of being refused (``audit.guard``).
-        gate: may hold back tasks that could run.
+        seed: Determines task order. All other randomness comes from named streams of the same seed.
+        full_log: Store every record in ``log`` (slow and memory-intensive).
+        stand_ins: Replacements for system calls that ``escape_guard.guard`` would otherwise reject.
+        gate: A scheduler hook, which may defer runnable tasks.
     """
 
     def __init__(
@@ -82,15 +82,15 @@ class Engine(trio.abc.Clock):
         gate: SchedulerHook | None = None,
     ) -> None:
         self.seed = seed
-        self.now = 0  # ns; only this class writes it
-        self.events = 0  # functions called so far
+        self.now = 0  # ns; written only by this class
+        self.events = 0  # number of events processed
         self.log: list[tuple[object, ...]] | None = [] if full_log else None
         self.escapes: list[str] = []
         self._heap: list[tuple[int, int, EventFunction, Any]] = []
         self._sequence = 0
         self._words = array.array("Q")
         self._hash = hashlib.blake2b(digest_size=16)
-        #: Says where tasks are, a line for each, when a run cannot go on.
+        #: Returns one line per task with its location, for deadlock and livelock reports.
         self.describe: Callable[[], list[str]] | None = None
         self._turns = 0
         self._idle_asked = 0
@@ -104,7 +104,7 @@ class Engine(trio.abc.Clock):
     # -- scheduling -------------------------------------------------------------------------------
 
     def at(self, when: int, function: EventFunction, argument: Any = None) -> None:
-        """Call ``function(argument)`` at virtual time ``when`` (ns); in the past means now."""
+        """Call ``function(argument)`` at virtual time ``when`` (ns), or now if that is in the past."""
         self._sequence = sequence = self._sequence + 1
         heappush(self._heap, (when if when > self.now else self.now, sequence, function, argument))
 
@@ -114,7 +114,7 @@ class Engine(trio.abc.Clock):
         heappush(self._heap, (self.now + delay, sequence, function, argument))
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep in true virtual time, whatever the clocks of the nodes say."""
+        """Sleep in true virtual time, ignoring the hosts' clocks."""
         if seconds <= 0:
             await trio.lowlevel.checkpoint()
             return
@@ -127,10 +127,10 @@ class Engine(trio.abc.Clock):
         self.after(seconds_to_ns(seconds), _wake_cell, cell)
         await trio.lowlevel.wait_task_rescheduled(abort)
 
-    # -- the record -------------------------------------------------------------------------------
+    # -- digest -----------------------------------------------------------------------------------
 
     def note(self, kind: int, node: int, value: int) -> None:
-        """Record what a port did: its kind 0..255, the node's number and any value (64 bits count)."""
+        """Record a port operation: its kind (0..255), the node index and a value (truncated to 64 bits)."""
         words = self._words
         words.append(kind << 48 | node)
         words.append(value & 0xFFFF_FFFF_FFFF_FFFF)
@@ -139,7 +139,7 @@ class Engine(trio.abc.Clock):
 
     @property
     def digest(self) -> str:
-        """32 hex digits over everything that happened so far."""
+        """A digest of all events so far, as 32 hex digits."""
         self._flush()
         return self._hash.copy().hexdigest()
 
@@ -154,9 +154,12 @@ class Engine(trio.abc.Clock):
 
     def current_time(self) -> float:
         self._turns += 1
-        if self._turns > _TURN_LIMIT:
+        if self._turns > _ITERATION_LIMIT:
             self._turns = 0
-            self._give_up(Livelock, f"{_TURN_LIMIT} turns at virtual time {self.now} ns: a task spins")
+            self._give_up(
+                Livelock,
+                f"{_ITERATION_LIMIT} loop iterations at virtual time {self.now} ns: a task is spinning",
+            )
         return self.now / 1e9
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
@@ -177,16 +180,14 @@ class Engine(trio.abc.Clock):
                 if log is not None:
                     log.append((when, sequence, getattr(function, "__qualname__", "?")))
                 if not events % _COLLECT_EVERY:
-                    with (
-                        escape_guard.harness()
-                    ):  # some of it is from before the run, and may close what was real
+                    with escape_guard.harness():  # garbage from before the run may close real resources
                         gc.collect()
                 if len(words) > _FLUSH_WORDS:
                     self._flush()
                 if function(argument) is not False:
                     self._idle_asked = 0
                     self._turns += 1
-                    if turns is None or self._turns > _TURN_LIMIT or not turns.run():
+                    if turns is None or self._turns > _ITERATION_LIMIT or not turns.run():
                         return 0.0
         except BaseException as error:
             self.fail(error)
@@ -204,9 +205,9 @@ class Engine(trio.abc.Clock):
             self.now += 1
 
     def _nothing_to_do(self) -> float:
-        """Give ``trio.testing.wait_all_tasks_blocked`` some short real waits before calling it stuck."""
+        """Allow ``trio.testing.wait_all_tasks_blocked`` a few short real waits, then report a deadlock."""
         if not self._over and self._idle_asked >= _IDLE_LIMIT:
-            self._give_up(SimulationStuck, f"at virtual time {self.now} ns every task waits for nothing")
+            self._give_up(SimulationStuck, f"deadlock at virtual time {self.now} ns: all tasks are blocked")
             return 0.0
         self._idle_asked += 1
         return 0.011
@@ -217,13 +218,13 @@ class Engine(trio.abc.Clock):
 
     @property
     def ending(self) -> bool:
-        """The run is being torn down after a failure of the engine."""
+        """Whether the run is being torn down after an engine failure."""
         return self._failure is not None
 
     # -- running ----------------------------------------------------------------------------------
 
     def fail(self, error: BaseException) -> None:
-        """End the run with ``error`` (the first one counts)."""
+        """Abort the run with ``error``. Only the first error is reported."""
         if self._failure is None:
             self._failure = error
         if self._root is not None:
@@ -233,9 +234,9 @@ class Engine(trio.abc.Clock):
         """Run ``await async_fn(*args)`` in virtual time and return its result.
 
         Raises:
-            SimulationStuck, Livelock: see there.
-            audit.Escape: something reached for the real machine, even if the program swallowed the error.
-            KeyboardInterrupt: Ctrl-C, between two events.
+            SimulationStuck, Livelock: The run cannot make progress.
+            escape_guard.Escape: Code accessed the real system, even if it suppressed the error.
+            KeyboardInterrupt: Ctrl-C, delivered between two events.
         """
         with (
             asking_to_end(self._interrupt),
@@ -247,7 +248,7 @@ class Engine(trio.abc.Clock):
                 result = trio.run(self._main, async_fn, args, clock=self)
             except BaseException:
                 if self._failure is not None:
-                    raise self._failure from None  # the rest is what came of ending all tasks
+                    raise self._failure from None  # other errors result from canceling all tasks
                 raise
         if self._failure is not None:
             raise self._failure
@@ -256,7 +257,7 @@ class Engine(trio.abc.Clock):
         return result[0]  # type: ignore[return-value]
 
     def _interrupt(self) -> None:
-        """Be called by a signal, wherever the run is: what ends it becomes the next event."""
+        """Schedule ``KeyboardInterrupt`` as the next event. Safe to call from a signal handler."""
         heappush(self._heap, (0, 0, _end_by_interrupt, None))
 
     async def _main(self, async_fn: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> list[T | None]:
@@ -268,7 +269,7 @@ class Engine(trio.abc.Clock):
                 if self._failure is None:
                     result[0] = await async_fn(*args)
         finally:
-            self._over = True  # Trio goes on a little, but our time stands still
+            self._over = True  # Trio still shuts down, but virtual time is frozen
             self._heap.clear()
         return result
 
@@ -287,7 +288,7 @@ def _end_by_interrupt(_: object) -> None:
 
 @contextmanager
 def _quiet_collector() -> Iterator[None]:
-    """No automatic collection in a run: finalisers would run at moments that depend on history."""
+    """Disable automatic garbage collection, which would run finalizers at nondeterministic times."""
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -299,7 +300,7 @@ def _quiet_collector() -> Iterator[None]:
 
 @contextmanager
 def _seeded_global_random(seed: int) -> Iterator[None]:
-    """Third-party code that draws from ``random`` itself draws from the seed."""
+    """Seed the global ``random`` generator, for third-party code that uses it."""
     state = random.getstate()
     random.seed(f"{seed}/global")
     try:

@@ -1,14 +1,14 @@
-"""Name every escape from the simulated world to the real machine.
+"""Detect escapes: calls from the simulated world to the real system.
 
-Two nets. An audit hook (``sys.addaudithook``: it cannot be removed, so there is one for the process and it
-sleeps outside runs) sees files, sockets, processes and sleeps. What raises no audit event, that is reading
-clocks, ``os.urandom``, starting threads and handing work to Trio's cached ones, is replaced by a function
-that refuses, for the length of a run. The real world goes on in other threads: nothing changes there.
+There are two mechanisms. An audit hook sees files, sockets, processes and sleeps; ``sys.addaudithook`` is
+irreversible, so the process has one hook, which is inactive outside runs. Functions that raise no audit event
+(clocks, ``os.urandom``, starting threads, Trio's thread cache) are patched for the duration of a run. Other
+threads are unaffected.
 
-An escape raises ``Escape`` where it happens and is also remembered, so a program that swallows the error
-still fails its run. Allowed, because they cannot change what a run does: the import system reading modules,
-``linecache`` reading sources for a traceback, and Trio asking whether an address is numeric. Not seen:
-``datetime.now``, and a clock function that a module copied with ``from time import ...`` before the run.
+An escape raises ``Escape`` at the call site and is also recorded, so the run fails even if the program
+suppresses the error. Imports, ``linecache`` reads for tracebacks and Trio's check for numeric addresses are
+allowed because they cannot affect a run. Not detected: ``datetime.now``, and clock functions bound with
+``from time import ...`` before the run.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ _CLOCKS = (
 )  # fmt: skip
 _MINE = (__name__, "contextlib")
 _HINTS = {
-    "time.sleep": "it would stop every task; await trio.sleep instead",
-    "open": "no file of the real machine exists in a simulated world",
-    "subprocess.Popen": "no other program runs in a simulated world",
+    "time.sleep": "it would block every task; use await trio.sleep instead",
+    "open": "real files are not available in a simulation",
+    "subprocess.Popen": "subprocesses are not available in a simulation",
 }
 
 StandIns: TypeAlias = Mapping[str, Callable[..., Any]]
@@ -51,25 +51,25 @@ _NONE: StandIns = MappingProxyType({})
 
 
 class Escape(RuntimeError):
-    """A program in the simulated world reached for the real machine; the text names call and caller."""
+    """A simulated program accessed the real system. The message names the call and the caller."""
 
 
-_escapes: list[str] | None = None  # the list of the run that is guarded; None outside runs
-_thread = 0  # the thread of that run
+_escapes: list[str] | None = None  # escapes of the guarded run; None outside runs
+_thread = 0  # ID of the guarded run's thread
 _installed = False
 
 
 def guards_me() -> bool:
-    """Whether the running thread is the one whose run is guarded."""
+    """Return whether the current thread is executing a guarded run."""
     return _escapes is not None and get_ident() == _thread
 
 
 @contextmanager
 def guard(escapes: list[str], stand_ins: StandIns = _NONE) -> Iterator[None]:
-    """Turn escapes in the body into ``Escape`` and add each one's text to ``escapes``.
+    """Raise ``Escape`` for each escape in the body, and append its description to ``escapes``.
 
     Args:
-        stand_ins: what answers instead of a refusal, by name: ``os.urandom``, ``time.time``, ...
+        stand_ins: Replacements to call instead of raising, by name: ``os.urandom``, ``time.time``, ...
     """
     global _escapes, _installed, _thread
     if not _installed:
@@ -86,7 +86,7 @@ def guard(escapes: list[str], stand_ins: StandIns = _NONE) -> Iterator[None]:
     finally:
         _escapes, _thread = outer
         for owner, name, original in saved:
-            if original is None:  # a class had it from its parent
+            if original is None:  # the attribute was inherited
                 delattr(owner, name)
             else:
                 setattr(owner, name, original)
@@ -94,7 +94,7 @@ def guard(escapes: list[str], stand_ins: StandIns = _NONE) -> Iterator[None]:
 
 @contextmanager
 def harness() -> Iterator[None]:
-    """Let the harness itself (not a program in the world) touch the machine, e.g. to show progress."""
+    """Suspend the guard so that the harness can access the real system, e.g. to show progress."""
     global _escapes
     saved, _escapes = _escapes, None
     try:
@@ -113,7 +113,7 @@ def _patches(stand_ins: StandIns) -> list[tuple[Any, str, Any]]:
         (threading.Thread, "start", "threading.Thread.start"),
         (trio.to_thread, "run_sync", "trio.to_thread.run_sync"),
     ]
-    audited = [  # the hook sees what these do
+    audited = [  # the audit hook covers these
         (socket.socket, "__new__", "socket.socket"),
         (trio.socket, "from_stdlib_socket", "trio.socket.from_stdlib_socket"),
     ]

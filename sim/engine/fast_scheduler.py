@@ -1,12 +1,12 @@
-"""Trio's turns, taken by the simulated clock itself while nothing but virtual time can happen.
+"""Fast path for Trio's run loop, driven by the simulated clock.
 
-Between two turns Trio asks the operating system for events, looks for deadlines of its own and calls
-instruments. A simulated world has none of these, and most of its turns run one task. So ``FastScheduler``
-runs the tasks that an event has woken as ``trio._core._run.unrolled_run`` would, in the same order, and
-hands back to Trio as soon as there is anything else to see to.
+On every iteration, Trio polls the OS for I/O, checks its deadlines and calls instruments. A simulated world
+normally has none of these, and most iterations run a single task. ``FastScheduler`` therefore runs the tasks
+woken by an event in the same order as ``trio._core._run.unrolled_run``, and returns control to Trio as soon
+as anything else needs attention.
 
-It needs private names of Trio. ``turns_of_trio`` gives None where one is missing; then Trio does it all:
-slower, with the same digests.
+It depends on Trio internals. If one is missing, ``turns_of_trio`` returns None and Trio schedules everything,
+which is slower but gives the same digests.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ import trio._core._traps as _trio_traps
 
 __all__ = ["FastScheduler", "ignore_wake_ups", "turns_of_trio"]
 
-#: So many turns while virtual time stands still, then Trio goes on, and counts.
+#: Maximum iterations at one virtual time before returning to Trio, whose iterations count toward livelock.
 _TURNS_MAX: Final = 1000
 _birth = attrgetter("_counter")
 
 
 class FastScheduler:
-    """The turns of the Trio loop that runs in this thread."""
+    """Runs iterations of the current thread's Trio loop."""
 
     def __init__(self) -> None:
-        """Take hold of the loop; ``AttributeError`` when this Trio is made in another way."""
+        """Attach to the running loop. Raise ``AttributeError`` if Trio's internals differ."""
         context: Any = _trio_run.GLOBAL_RUN_CONTEXT
         runner = context.runner
         self._context = context
@@ -55,7 +55,7 @@ class FastScheduler:
         del needed
 
     def run(self) -> bool:
-        """Run what can run until every task waits; False when Trio has to have a look first."""
+        """Run tasks until all are blocked. Return False if Trio must take over first."""
         runner, ready, deadlines = self._runner, self._ready, self._deadlines
         for _ in range(_TURNS_MAX):
             if not ready:
@@ -83,7 +83,7 @@ class FastScheduler:
             end = outcome.Value(stop.value)
         except BaseException as error:
             trace = error.__traceback__
-            end = outcome.Error(error.with_traceback(trace and trace.tb_next))  # without this function
+            end = outcome.Error(error.with_traceback(trace and trace.tb_next))  # omit this frame
             del trace
         if end is not None:
             self._runner.task_exited(task, end)
@@ -97,14 +97,14 @@ class FastScheduler:
             elif message is self._yields:
                 self._runner.reschedule(task)
             else:
-                wrong = TypeError(f"a task of Trio waits for what is not Trio's: {message!r}")
+                wrong = TypeError(f"a Trio task yielded a non-Trio object: {message!r}")
                 self._runner.reschedule(task, wrong)
                 task._next_send_fn = task.coro.throw
         del self._context.task
 
 
 def turns_of_trio() -> FastScheduler | None:
-    """Those of the loop that runs now; to be called in a task."""
+    """Return a scheduler for the running loop, or None if unsupported. Call this from a task."""
     try:
         return FastScheduler()
     except AttributeError:
@@ -112,13 +112,14 @@ def turns_of_trio() -> FastScheduler | None:
 
 
 def ignore_wake_ups() -> None:
-    """A signal, such as a timer's, must not run the task by which Trio hears of it: that moves all others.
+    """Stop signals (e.g. from a timer) from waking Trio's entry-queue task, which would change the task
+    order.
 
-    Its handler runs as ever, and an interrupt still ends the run. Trio puts back what it found. To be called
-    before any task runs: what came since Trio began to listen is forgotten.
+    Signal handlers still run, and an interrupt still ends the run. Trio restores the original wakeup fd. Call
+    this before any task runs; it discards the wakeups that are already pending.
     """
     if threading.current_thread() is threading.main_thread():
         signal.set_wakeup_fd(-1)
-        with suppress(AttributeError):  # this Trio is made in another way
+        with suppress(AttributeError):  # Trio's internals differ
             runner: Any = _trio_run.GLOBAL_RUN_CONTEXT.runner
             runner.entry_queue.wakeup.drain()

@@ -1,7 +1,7 @@
-"""Ctrl-C in a simulated run.
+"""Deferred Ctrl-C handling for simulated runs.
 
-Python raises an interrupt wherever it is. Half-way into one of Trio's scopes that becomes another error, and
-a finaliser swallows it, and all goes on. So a run is asked to end where nothing is half done.
+Python raises ``KeyboardInterrupt`` at an arbitrary point. While Trio is entering a scope it turns into a
+different error, and in a finalizer it is lost. The interrupt is therefore deferred to a safe point.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ __all__ = ["asking_to_end"]
 
 @contextmanager
 def asking_to_end(ask: Callable[[], None]) -> Iterator[None]:
-    """Call ``ask`` at the first interrupt inside; the next one is raised at once, lest something is stuck.
+    """Call ``ask`` on the first SIGINT in the body. A second one raises immediately, in case the run is
+    stuck.
 
-    Raises ``KeyboardInterrupt`` at the end if the body has ended in spite of it. Nothing changes in threads
-    other than the main one, and where somebody else waits for the signal.
+    If the body still exits normally, raise ``KeyboardInterrupt`` afterward. This has no effect outside the
+    main thread or if a custom SIGINT handler is installed.
     """
     usual = signal.default_int_handler
     if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGINT) != usual:

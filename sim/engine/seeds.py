@@ -1,10 +1,10 @@
-"""Make Trio's scheduler a function of a seed: the only module that touches Trio's private names.
+"""Make Trio's scheduler a deterministic function of a seed, using Trio internals.
 
-Trio shuffles each batch of runnable tasks. Two private names of ``trio._core._run`` decide how: the flag
-``_ALLOW_DETERMINISTIC_SCHEDULING`` (sort the batch by birth before shuffling) and the generator ``_r``.
-Both are needed: without the flag, the order within a batch follows sets of objects, that is, memory
-addresses. ``deterministic_scheduling`` sets both and puts them back; the first use in a process runs a
-self-test, so that a Trio that has changed stops us loudly instead of making runs differ silently.
+Trio shuffles each batch of runnable tasks. Two private names in ``trio._core._run`` control this: the flag
+``_ALLOW_DETERMINISTIC_SCHEDULING`` (sort the batch by creation order before shuffling) and the generator
+``_r``. Without the flag, the order within a batch depends on set iteration, and thus on memory addresses.
+``deterministic_scheduling`` sets and restores both. Its first use in a process runs a self-test, so an
+incompatible Trio version fails loudly instead of making runs nondeterministic.
 """
 
 from __future__ import annotations
@@ -31,40 +31,40 @@ _checked = False
 
 
 class SchedulerChanged(RuntimeError):
-    """This Trio does not take its order from our seed; no simulation on it can be trusted."""
+    """This Trio version does not derive its task order from the seed, so simulations are not reproducible."""
 
 
 def stream(seed: int, purpose: str, node: str = "") -> random.Random:
-    """The named random stream of one purpose and node; independent of every other stream.
+    """Return the independent random stream for a purpose and node.
 
-    Text seeds draw alike across hash seeds and Python versions.
+    String seeds give the same sequence across hash seeds and Python versions.
     """
     return random.Random(f"{seed}/{purpose}/{node}")
 
 
 class SchedulerHook(Protocol):
-    """Stands between Trio and the tasks that could run now."""
+    """Intercepts each batch of runnable tasks before Trio runs it."""
 
     @property
     def ready(self) -> bool:
-        """Tasks that were taken out of a batch wait for the next one: time must not pass before."""
+        """Whether deferred tasks are waiting for the next batch. Time must not advance until they run."""
 
     def __call__(self, batch: list[trio.lowlevel.Task], shuffle: Shuffle) -> None:
-        """Put the batch in order, with ``shuffle`` or otherwise; the last one runs first.
+        """Order the batch in place, optionally with ``shuffle``. The last task runs first.
 
-        Tasks may be taken out; they do not run before they are put into a later batch.
+        A task removed from the batch does not run until it is added to a later batch.
         """
 
 
 @contextmanager
 def deterministic_scheduling(seed: int, gate: SchedulerHook | None = None) -> Iterator[None]:
-    """Let ``trio.run`` inside the body order its tasks by ``seed`` alone.
+    """Make the task order of ``trio.run`` in the body depend only on ``seed``.
 
     Args:
-        gate: sees every batch of tasks that could run.
+        gate: Called with every batch of runnable tasks.
 
     Raises:
-        SchedulerChanged: Trio lacks the names or does not obey them. Nothing is left changed.
+        SchedulerChanged: Trio lacks the private names or ignores them. Nothing is left patched.
     """
     global _checked
     if not _checked:
@@ -76,9 +76,9 @@ def deterministic_scheduling(seed: int, gate: SchedulerHook | None = None) -> It
 
 
 def strike(task: trio.lowlevel.Task, error: BaseException) -> None:
-    """Let a task that could run raise ``error`` where it waits, whatever it waited for.
+    """Make a runnable task raise ``error`` at its current await.
 
-    Nothing happens before its first step, nor at the end of a nursery: Trio must see that one out.
+    This has no effect on a task that has not started or is exiting a nursery, which Trio must complete.
     """
     if inspect.getcoroutinestate(task.coro) == inspect.CORO_CREATED:
         return
@@ -88,7 +88,7 @@ def strike(task: trio.lowlevel.Task, error: BaseException) -> None:
 
 
 class _Order(random.Random):
-    """Most batches hold one task: they need no shuffling (nor any draw). Loops in other threads get none."""
+    """Shuffles batches, but consumes no randomness for single-task batches or for loops in other threads."""
 
     def __init__(self, seed: str) -> None:
         super().__init__(seed)
@@ -140,7 +140,7 @@ def _trio() -> str:
 
 
 def _sample_order(text: str) -> list[int]:
-    """The order in which forty tasks run that one event wakes (a set of tasks inside Trio)."""
+    """Return the order in which 40 tasks run when one event wakes them (Trio stores them in a set)."""
     order: list[int] = []
 
     async def wait(number: int, event: trio.Event) -> None:

@@ -1,6 +1,6 @@
-"""What happens to clients: they are killed and begin anew, stand still, and have clocks of their own.
+"""Faults that target clients: kills and restarts, pauses, network faults and clock faults.
 
-Kinds and breakers are those of the members (``sim.faults.catalog``); only the targets are others: c1, c2, ...
+They use the same kinds and injectors as member faults (``sim.faults.catalog``), with targets c1, c2, ...
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from .catalog import KINDS, Fault, Schedule
 
 __all__ = ["client_names", "draw_client_faults", "hits_members"]
 
-#: How often each kind is drawn, relatively.
+#: Relative weight of each kind.
 _KINDS: Final = {
     "kill": 6, "pause": 6, "isolate": 3, "latency": 2, "clock-rate": 3, "clock-leap": 2, "clock-jump": 1,
 }  # fmt: skip
-_CALM: Final = 0.5  # so many runs leave clients alone
+_CALM: Final = 0.5  # fraction of runs without client faults
 _MOST: Final = 4
 
 
 def client_names(count: int) -> tuple[str, ...]:
-    """The hosts of so many clients."""
+    """Return the host names of ``count`` clients."""
     return tuple(f"c{number}" for number in range(1, count + 1))
 
 
 def hits_members(fault: Fault) -> bool:
-    """Whether it is not aimed at clients alone."""
+    """Return whether a fault can affect members rather than only clients."""
     return not fault.targets or any(not name.startswith("c") for name in fault.targets)
 
 
 def draw_client_faults(seed: int, clients: int, seconds: float) -> Schedule:
-    """Draw what happens to some of ``clients`` >= 1 within ``seconds`` of virtual time; often nothing."""
+    """Generate a possibly empty schedule for ``clients`` >= 1 clients over ``seconds`` of virtual time."""
     draw = stream(seed, "schedule/clients")
     if draw.random() < _CALM:
         return ()

@@ -1,4 +1,4 @@
-"""Where faults are carried out, and the shape of what carries them out."""
+"""The interface between fault injectors and the nemesis."""
 
 from __future__ import annotations
 
@@ -16,43 +16,46 @@ Mend: TypeAlias = Callable[[], None]
 
 
 class FaultContext(Protocol):
-    """Where faults are carried out."""
+    """The environment in which a fault injector runs."""
 
     @property
     def sim(self) -> SimWorld: ...
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """The hosts that faults may hit."""
+        """The hosts that faults may target."""
 
     @property
     def layers(self) -> Overrides:
-        """The values that faults have set."""
+        """The field overrides set by active faults."""
 
     def arm(self, fault: Fault, name: str, operation: str) -> Mend | None:
-        """Let a host crash, or pause, at its ``fault.amount``-th operation of a kind; the mend takes that
-        back, and lets the host go on if it happened. None when the same waits already."""
+        """Arm a crash or pause at the host's ``fault.amount``-th operation of a kind.
+
+        The returned function disarms it, or restarts or resumes the host if it has fired. Return None if this
+        operation is already armed.
+        """
 
     def left_behind(self, name: str) -> bool:
-        """A member lacks so much that only a snapshot can help it."""
+        """Return whether a member is so far behind that it needs a snapshot."""
 
     def over(self, mend: Mend) -> None:
-        """The fault that ``mend`` mends ends now, before its time."""
+        """End the fault that ``mend`` heals ahead of schedule."""
 
     def operate(self, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-        """Let the operator do something; None without an operator, or when there is nothing to do."""
+        """Delegate a fault to the operator. Return None if there is no operator or nothing to do."""
 
 
 Breaker: TypeAlias = Callable[[FaultContext, Fault, tuple[str, ...]], Mend | None]
 
 
 def others(stage: FaultContext, names: tuple[str, ...]) -> list[str]:
-    """The hosts that faults may hit, without these."""
+    """Return the hosts that faults may target, excluding ``names``."""
     return [name for name in stage.nodes if name not in names]
 
 
 def cut(links: list[Link]) -> Mend:
-    """Let nothing through; the mend takes that back."""
+    """Cut the links and return a function that restores them."""
     for link in links:
         link.cut += 1
 

@@ -75,7 +75,7 @@ class FalseAlarmChecker:
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if type(event) is Applied and not self.broken and (node := self._node_of(name)) is not None:
             if members := corrupt_members(node.machine):
-                self.broken = f"data differ: CORRUPT alarm for member {members[0]:x} at entry {event.index}"
+                self.broken = f"state divergence: CORRUPT alarm for {members[0]:x} at entry {event.index}"
 
 
 async def alarm_drill(cluster: Cluster) -> str:
@@ -96,4 +96,4 @@ async def alarm_drill(cluster: Cluster) -> str:
     if found == [node.member_id]:
         return ""
     alarm = f"the CORRUPT alarm names member {found[0]:x}" if found else "no CORRUPT alarm was raised"
-    return f"data differ: the simulator changed the component '{component}' on {name}, but {alarm}"
+    return f"state divergence: the simulator changed '{component}' on {name}, but {alarm}"

@@ -1,9 +1,9 @@
-"""Members whose disks have lost something: the fault atlas.
+"""The fault atlas (TigerBeetle's term): limits disk corruption so that the cluster can always recover.
 
-Whatever is acknowledged is on a majority of disks, so one of three may lose its disk, if it never speaks
-again as who it was. So a member is taken out of service before its disk is harmed, one at a time; nobody else
-starts it meanwhile; and it comes back as another member with an empty disk, which has caught up before the
-next one may be harmed. What it says when it finds the damage is no failure: that is how it should stop.
+Acknowledged data is on a quorum of disks, so one of three members may lose its disk, provided that it never
+rejoins under its old ID. Members are therefore corrupted one at a time. The member is first taken out of
+service, so that no other fault restarts it. It rejoins as a new member with an empty disk and catches up
+before the next one is corrupted. Exiting with a corruption error is the expected behavior, not a failure.
 """
 
 from __future__ import annotations
@@ -21,36 +21,36 @@ _POLL_SECONDS = 0.05
 
 
 class FaultAtlas:
-    """Takes members of one cluster in; at most one at a time, which the caller sees to."""
+    """Quarantines members of one cluster. The caller must quarantine at most one at a time."""
 
     def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
         self._sim = sim
         self._cluster = cluster
-        self._stays: list[tuple[str, int, int | None]] = []  # host, from and until when, virtual ns
-        self.problems: list[str] = []  # damage that a member did not notice
+        self._stays: list[tuple[str, int, int | None]] = []  # (host, start, end) in virtual ns
+        self.problems: list[str] = []  # corruption that a member failed to detect
 
     def admit(self, name: str) -> None:
-        """Cut the power of a member; nobody but us starts it from now on."""
+        """Cut a member's power and take it out of service, so that other faults do not restart it."""
         host = self._sim.host(name)
         self._sim.crash(name, "keep")
         host.in_service = False
         self._stays.append((name, self._sim.engine.now, None))
 
     def discharge(self) -> None:
-        """The member that came last is as good as any other."""
+        """Return the most recently quarantined member to service."""
         name, since, _ = self._stays.pop()
         self._stays.append((name, since, self._sim.engine.now))
         self._sim.host(name).in_service = True
 
     def expects(self, when: int, name: str, error: BaseException) -> bool:
-        """A program that ended so at ``when`` (virtual ns) has found what was done to its disk."""
+        """Return whether injected corruption explains a program's failure at ``when`` (virtual ns)."""
         return only(error, (Corruption,)) and any(
             name == patient and since <= when and (until is None or when <= until)
             for patient, since, until in self._stays
         )
 
     async def finds(self, name: str, kind: str) -> bool:
-        """Damage the disk of a member that was admitted, and start it; True once it has refused to run."""
+        """Corrupt a quarantined member's disk and start it. Return True once it has refused to run."""
         disk = self._sim.host(name).disk
         if not DAMAGES[kind](disk, stream(self._sim.seed, "damage", f"{name}/{len(self._stays)}")):
             return False
@@ -66,16 +66,16 @@ class FaultAtlas:
             process = self._sim.host(name).process
             while process is not None and process.alive:
                 if self._cluster.nodes.get(name) is not before:
-                    self.problems.append(f"{name} runs on a damaged log ({kind}) and has not noticed")
+                    self.problems.append(f"undetected corruption: {name} started with a corrupt WAL ({kind})")
                     return False
                 await self._sim.sleep(_POLL_SECONDS)
             if process is not None and process.error is not None:
                 return True
-            await self._sim.sleep(_POLL_SECONDS)  # another fault was quicker
+            await self._sim.sleep(_POLL_SECONDS)  # another fault killed it first
 
 
 def only(error: BaseException, kinds: tuple[type[BaseException], ...]) -> bool:
-    """An error, or every one of a group of them, is of these kinds."""
+    """Return whether an error, or every error in a group, is an instance of ``kinds``."""
     if isinstance(error, BaseExceptionGroup):
         return all(only(inner, kinds) for inner in error.exceptions)
     return isinstance(error, kinds)

@@ -1,7 +1,7 @@
-"""What each kind of fault does to a world, and how it is mended.
+"""Fault injectors: one function per fault kind.
 
-A breaker takes the stage, the fault and the hosts it is aimed at. It breaks something and returns the
-function that mends exactly that, or None when there was nothing to break.
+An injector takes the fault context, the fault and the target hosts. It injects the fault and returns a
+function that heals exactly that fault, or None if the fault did not apply.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["ARMED", "BREAKERS"]
 
 _MS = 1_000_000
 
-#: What waits for its moment.
+#: Kinds that are armed first and fire at a later operation.
 ARMED = frozenset({
     "crash-at-disk", "crash-at-network", "crash-at-point", "crash-at-rare-point", "crash-in-sync",
     "pause-at-step", "torn-write",
@@ -29,7 +29,7 @@ ARMED = frozenset({
 
 
 def _around(stage: FaultContext, name: str) -> list[Link]:
-    """Every link of a host to and from every other host of the world, clients included."""
+    """Return all links to and from a host, including those of clients."""
     everybody = list(stage.sim.hosts)
     network = stage.sim.network
     return network.links([name], everybody) + network.links(everybody, [name])
@@ -66,7 +66,7 @@ def _bridge(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend
 
 
 def _ring(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    """Host i hears only itself and the hosts after it that make a majority."""
+    """Let host i receive only from itself and the following hosts that complete a majority."""
     nodes = stage.nodes
     count = len(nodes)
     majority = count // 2 + 1
@@ -82,7 +82,7 @@ def _latency(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Men
 
 
 def _distance(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    """What clients tell each other comes to a member before it hears of it from the others."""
+    """Delay links between members, so that information travels faster through clients than by replication."""
     return _lengthen(stage.sim.network.links(stage.nodes, stage.nodes), fault)
 
 
@@ -101,7 +101,7 @@ def _lengthen(links: list[Link], fault: Fault) -> Mend:
 
 
 def _set_on_links(stage: FaultContext, links: list[Link], field: str, value: float) -> Mend:
-    """Set a field of links whose own value is 0."""
+    """Override a link field whose default is 0."""
     mends = [stage.layers.put(link, field, value, 0) for link in links]
 
     def mend() -> None:
@@ -123,7 +123,7 @@ def _bandwidth(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> M
 def _chunks(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
     everybody = list(stage.sim.hosts)
     links = stage.sim.network.links(everybody, everybody)
-    return _set_on_links(stage, links, "chunk_rate", fault.amount / 100)
+    return _set_on_links(stage, links, "split_rate", fault.amount / 100)
 
 
 def _clog(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
@@ -169,7 +169,9 @@ def _lost_keep_alives(stage: FaultContext, fault: Fault, targets: tuple[str, ...
 
 
 def _slow_watcher(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    """Events pile up at the members; then the watcher must go on from where it was."""
+    """Throttle a client so that events queue on the members, then reset it so that its watches must
+    resume.
+    """
     links = stage.sim.network.links(others(stage, targets), targets)
     faster = _set_on_links(stage, links, "bytes_per_second", max(1, fault.amount) * 1000)
 
@@ -181,7 +183,7 @@ def _slow_watcher(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -
 
 
 def _of_client(breaker: Breaker) -> Breaker:
-    """Nothing happens to a client that is not there."""
+    """Wrap an injector so that it skips clients that do not exist."""
 
     def on_client(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
         return breaker(stage, fault, targets) if targets[0] in stage.sim.hosts else None
@@ -190,7 +192,7 @@ def _of_client(breaker: Breaker) -> Breaker:
 
 
 def _insist(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return stage.layers.put(stage.sim, "clients_insist", True, False)
+    return stage.layers.put(stage.sim, "clients_retry", True, False)
 
 
 def _kill(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
@@ -263,7 +265,7 @@ def _pause(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend 
 
 
 def _stall(point: str) -> Breaker:
-    """The program stands still whenever it comes by a point."""
+    """Return an injector that stalls the program whenever it hits a failpoint."""
 
     def breaker(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
         host = stage.sim.host(targets[0])

@@ -1,14 +1,12 @@
-"""Sizes at which code changes its way, drawn small: pages, chunks, batches, queues, windows, patience.
+"""Knob randomization, as in FoundationDB: shrink page, chunk, batch, queue and window sizes and timeouts.
 
-What happens with a thousand keys or a megabyte is code like any other, but no simulated run has so much. So
-each seed makes some of these sizes small, and a run of seconds comes to the second page, the full queue, the
-snapshot in many chunks, the transfer that is given up. None of them may change what a client is told, only
-how the members get there.
+A simulated run never has enough data to reach the code for 1,000 keys or 1 MB. Each seed therefore shrinks
+some limits, so that a run of a few seconds covers pagination, full queues, multi-chunk snapshots and aborted
+transfers. No knob may change the responses that clients receive.
 
-A size is known by its name: a field of ``MemberConfig``, ``limits.`` and one of its ``limits``, or a module
-of ``core`` or ``net`` and its constant. Constants stay plain constants, which cost production nothing:
-``in_force`` puts others in their place for the length of a run, as ``sim.engine.escape_guard`` does with
-clocks.
+A knob's name is a ``MemberConfig`` field, ``limits.`` plus a key of its ``limits``, or the path of a constant
+in ``core`` or ``net``. Those remain plain constants, with no cost in production: ``in_force`` patches them
+for the duration of a run, as ``sim.engine.escape_guard`` patches clocks.
 """
 
 from __future__ import annotations
@@ -28,13 +26,13 @@ from ..engine.seeds import stream
 
 __all__ = ["KNOBS", "LIMIT", "MEMBER_KNOBS", "Knobs", "draw_knobs", "holders", "in_force", "member_options"]
 
-#: By name, only what is not as usual.
+#: Non-default knob values, by name.
 Knobs: TypeAlias = Mapping[str, int]
 
-#: What names of ``MemberConfig.limits`` begin with.
+#: Prefix of the knobs in ``MemberConfig.limits``.
 LIMIT: Final = "limits."
 
-#: What every run of seconds needs small: to let its log go, send snapshots, read values back from disk.
+#: Knobs set in every run, so that it compacts its log, sends snapshots and reads values from disk.
 MEMBER_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "wal_segment_bytes": (16_384, 65_536, 262_144, 1_048_576),
     "snapshot_count": (20, 50, 100, 300, 100_000),
@@ -43,7 +41,7 @@ MEMBER_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "compaction_batch_limit": (2, 20, 1_000),
 })  # fmt: skip
 
-#: Name -> the small values to draw from.
+#: Candidate values by knob name.
 KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     **MEMBER_KNOBS,
     "wal_segment_bytes": (4_096, 16_384, 65_536, 262_144, 1_048_576),
@@ -54,7 +52,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "limits.max_append_entries": (5, 20),
     "limits.max_inflight_appends": (3, 10),
     "limits.apply_gap": (200,),
-    "limits.inbox_messages": (600,),  # more than are under way to one member
+    "limits.inbox_messages": (600,),  # more than can be in flight to one member
     "limits.propose_bytes": (100, 2_000),
     "limits.stream_queue_bytes": (500, 5_000),
     "limits.pause_bytes": (2_000,),
@@ -117,27 +115,27 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.background.lease_expiry._EXPIRED_PER_SWEEP": (10,),
     "net.background.v2_expiry._EXPIRED_AT_ONCE": (1, 3),
     "net.background.v2_expiry._STALE_MAX": (1, 10),
-    "sim.world.connection.CAPACITY": (1_000, 8_000, 40_000),  # so that a message is often taken in parts
+    "sim.world.connection.CAPACITY": (1_000, 8_000, 40_000),  # makes partial sends common
 })  # fmt: skip
 
-#: How often those are small that every snapshot meets (otherwise one of a simulated run is a single chunk),
-#: and those that decide between two ways of doing the same.
+#: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or
+#: select between two equivalent code paths.
 _OFTEN: Final[Mapping[str, float]] = MappingProxyType({
     "core.mvcc.incremental.PAGE_KEYS": 0.4,
     "net.peers.snapshot_receive.COMMIT_CHUNKS": 0.7,
     "net.peers.snapshot_send.CHUNK_BYTES": 0.8,
-    "net.peers.snapshot_send.VERDICT_SECONDS": 1.0,  # a receiver that fell is not waited for beyond the run
+    "net.peers.snapshot_send.VERDICT_SECONDS": 1.0,  # do not wait for a crashed receiver beyond the run
     "net.peers.snapshot_send.WINDOW_CHUNKS": 0.5,
     "net.server.services.watcher._MAX_PENDING": 0.3,
     "net.server.v2.keys.LONG_NODES": 0.4,
     "sim.world.connection.CAPACITY": 0.4,
 })  # fmt: skip
-#: How many of the sizes beyond ``MEMBER_KNOBS`` a run has small; one of these for each seed.
+#: Fraction of the knobs outside ``MEMBER_KNOBS`` that a run sets; each seed picks one value.
 _SHARES: Final = (0.0, 0.05, 0.15, 0.4)
 
 
 def draw_knobs(seed: int) -> dict[str, int]:
-    """The sizes of a run, a function of its seed; what is not in there is as usual."""
+    """Generate a run's knobs from its seed. Omitted knobs keep their defaults."""
     rng = stream(seed, "sizes")
     share = rng.choice(_SHARES)
     found = {}
@@ -149,7 +147,7 @@ def draw_knobs(seed: int) -> dict[str, int]:
 
 
 def member_options(sizes: Knobs) -> dict[str, Any]:
-    """All fields of ``MemberConfig`` that sizes decide: those that ``sizes`` do not name are as usual."""
+    """Return all ``MemberConfig`` fields that are knobs, with defaults for those not in ``sizes``."""
     usual = MemberConfig()
     options: dict[str, Any] = {
         name: sizes.get(name, getattr(usual, name)) for name in KNOBS if "." not in name
@@ -162,13 +160,13 @@ def member_options(sizes: Knobs) -> dict[str, Any]:
 
 @contextmanager
 def in_force(sizes: Knobs) -> Iterator[None]:
-    """Give the constants among them these values, in this process, while the body runs.
+    """Patch the knobs that are module constants, in this process, for the duration of the body.
 
     Raises:
-        ValueError: there is no such size; nothing was changed.
+        ValueError: A knob is unknown. Nothing was changed.
     """
     if unknown := [name for name in sizes if name not in KNOBS]:
-        raise ValueError(no_such("size", unknown[0], KNOBS))
+        raise ValueError(no_such("knob", unknown[0], KNOBS))
     usual = _usual_constants()
     chosen = {name: value for name, value in sizes.items() if name in usual}
     _bind(chosen)
@@ -186,7 +184,7 @@ def _bind(constants: Knobs) -> None:
 
 @cache
 def holders(name: str) -> tuple[ModuleType, ...]:
-    """The modules that read a constant: its own, and those that import it by name."""
+    """Return the module that defines a constant and the modules that import it by name."""
     home, _, constant = name.rpartition(".")
     own = import_module(f"tercet.{home}")
     if constant.startswith("_"):

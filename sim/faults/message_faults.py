@@ -1,5 +1,4 @@
-"""Faults of the messages between members: what a faulty proxy between them does
-(``sim.world.message_proxy``)."""
+"""Injectors for peer message faults, implemented with ``sim.world.message_proxy``."""
 
 from __future__ import annotations
 
@@ -14,8 +13,8 @@ from .context import Breaker, FaultContext, Mend, cut, others
 
 __all__ = ["WIRE"]
 
-_LOOK: Final = SECOND // 10  # how often a member is looked at that is cut off
-#: Which messages each filter withholds.
+_LOOK: Final = SECOND // 10  # polling interval for an isolated member
+#: The message types that each filter drops.
 _WITHHELD: Final[Mapping[str, frozenset[str]]] = MappingProxyType({
     "no-appends": frozenset({"AppendRequest"}),
     "no-responses": frozenset({"AppendReply"}),
@@ -26,7 +25,7 @@ _WITHHELD: Final[Mapping[str, frozenset[str]]] = MappingProxyType({
 
 
 def _between(stage: FaultContext, name: str, field: str, value: object, normal: object) -> Mend | None:
-    """Put faulty proxies between a member and the others; the connections through them begin anew."""
+    """Install faulty proxies between a member and its peers, and reset their connections to use them."""
     sim, far = stage.sim, others(stage, (name,))
     mends: list[Mend] = []
     for link in sim.network.links([name], far) + sim.network.links(far, [name]):
@@ -49,7 +48,7 @@ def _reset(stage: FaultContext, name: str, far: list[str]) -> None:
 
 
 def _duplicate(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return _between(stage, targets[0], "repeat_rate", fault.amount / 100, 0.0)
+    return _between(stage, targets[0], "duplicate_rate", fault.amount / 100, 0.0)
 
 
 def _reorder(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
@@ -57,7 +56,7 @@ def _reorder(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Men
 
 
 def _corrupt(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    return _between(stage, targets[0], "damage_rate", fault.amount / 100, 0.0)
+    return _between(stage, targets[0], "corrupt_rate", fault.amount / 100, 0.0)
 
 
 def _filter(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
@@ -65,12 +64,12 @@ def _filter(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend
 
 
 def _black_hole(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    """Cut a member off until it needs a snapshot, or the fault's time is over."""
+    """Isolate a member until it needs a snapshot or the fault ends."""
     return _until_left_behind(stage, targets[0], lambda mend: stage.over(mend))
 
 
 def _cut_snapshot(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-    """The same; then every connection that brings it a snapshot breaks, until the fault's time is over."""
+    """Isolate a member until it needs a snapshot, then abort every snapshot transfer until the fault ends."""
     broken = _between(stage, targets[0], "snapshot_frames", fault.amount, 0)
     alone = _until_left_behind(stage, targets[0], lambda mend: mend())
     if broken is None or alone is None:
@@ -84,7 +83,9 @@ def _cut_snapshot(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -
 
 
 def _until_left_behind(stage: FaultContext, name: str, then: Callable[[Mend], None]) -> Mend | None:
-    """What was sent meanwhile is lost for good: the connections break, too."""
+    """Isolate a member and call ``then`` once it needs a snapshot. Healing resets connections, losing their
+    data.
+    """
     far = others(stage, (name,))
     links = stage.sim.network.links([name], far) + stage.sim.network.links(far, [name])
     if not links:

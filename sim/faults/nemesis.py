@@ -1,9 +1,8 @@
-"""Carry a schedule of faults out in a world, and take every fault back.
+"""The nemesis: executes a fault schedule in a simulated world and heals every fault.
 
-``sim.faults.injectors`` knows what each kind does. ``Nemesis`` plays a schedule on the engine's heap,
-resolves
-"leader" at the moment a fault begins, counts what fired, and remembers when and on whom: the bands of a
-report.
+``sim.faults.injectors`` implements each kind. ``Nemesis`` puts the schedule on the engine's event heap,
+resolves the target "leader" when a fault starts, and records the interval and targets of every fault that
+fired, for reports.
 """
 
 from __future__ import annotations
@@ -30,7 +29,9 @@ Breaking: TypeAlias = Callable[[Fault, tuple[str, ...]], Mend | None]
 
 
 class FaultInterval(msgspec.Struct):
-    """A fault that fired: on whom, from when until when (virtual seconds; None: it is still on)."""
+    """A fault that fired, with its targets and interval in virtual seconds. ``end`` is None while it is
+    active.
+    """
 
     kind: str
     targets: tuple[str, ...]
@@ -40,14 +41,14 @@ class FaultInterval(msgspec.Struct):
 
 
 class Nemesis:
-    """Plays one schedule.
+    """Executes one fault schedule.
 
     Args:
-        sim: the world, running.
-        nodes: the hosts that faults may hit; others (clients) only suffer from them.
-        leader: names the leader now, or None.
-        operator: carries out what an administrator does; None: nothing of that happens.
-        left_behind: whether a member needs a snapshot; None: nobody ever does.
+        sim: The running world.
+        nodes: The hosts that faults may target. Other hosts (clients) are affected only indirectly.
+        leader: Returns the current leader, or None.
+        operator: Performs administrative faults. None skips them.
+        left_behind: Returns whether a member needs a snapshot. None means never.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class Nemesis:
         self.nodes = tuple(nodes)
         self.bands: list[FaultInterval] = []
         self.fired: dict[str, int] = {}
-        #: Told of every fault that begins ("fault", "crash") or ends ("heal"), with a text.
+        #: Called with a description when a fault starts ("fault", "crash") or ends ("heal").
         self.on_change: Callable[[str, str], None] | None = None
         self._leader = leader
         self._operator = operator
@@ -71,20 +72,18 @@ class Nemesis:
         self._number = 0
         self._healed = False
         self.layers = Overrides()
-        self._starting: FaultInterval | None = None  # of the fault whose breaker runs
-        self._armed: dict[
-            tuple[str, str], FaultInterval
-        ] = {}  # (host, operation) -> the crash that waits for it
+        self._starting: FaultInterval | None = None  # the fault being injected
+        self._armed: dict[tuple[str, str], FaultInterval] = {}  # armed crashes by (host, operation)
         sim.on_crash_point = self._crashed_at_point
 
     def play(self, schedule: Schedule) -> None:
-        """Put the schedule on the heap, from now on."""
+        """Schedule the faults relative to the current time."""
         start = self.sim.engine.now
         for fault in schedule:
             self.sim.engine.at(start + fault.at * _MS, self._begin, fault)
 
     def heal(self) -> None:
-        """Stop everything: mend what is broken, start what is down; nothing more of the schedule happens."""
+        """Heal all active faults, restart stopped hosts and cancel the rest of the schedule."""
         self._healed = True
         for number in list(self._active):
             self.end(number)
@@ -96,10 +95,10 @@ class Nemesis:
         self._check_normal()
 
     def _check_normal(self) -> None:
-        """Nothing that a fault has changed is left: a bug of a breaker must not pass for one of a member."""
-        assert not self.layers, "a fault left a value behind"
+        """Assert that healing was complete, so that an injector bug is not mistaken for a member bug."""
+        assert not self.layers, "a fault left an override active"
         if not self.fired:
-            return  # whatever is broken, no fault did it
+            return  # no fault fired, so none can be responsible
         hosts = list(self.sim.hosts)
         for link in self.sim.network.links(hosts, hosts):
             left = (link.cut, link.clogged, link.extra_latency, link.extra_jitter)
@@ -107,8 +106,10 @@ class Nemesis:
         for name in self.nodes:
             host = self.sim.host(name)
             if not host.in_service:
-                continue  # the operator sees to it
-            assert host.up and not host.paused and not host.refuses, f"a fault left {name} down or deaf"
+                continue  # the operator restores this host
+            assert host.up and not host.paused and not host.refuses, (
+                f"a fault left {name} down, paused or refusing connections"
+            )
 
     # -- one fault --------------------------------------------------------------------------------
 
@@ -124,9 +125,9 @@ class Nemesis:
         return self.end(number)
 
     def begin(self, fault: Fault) -> int | None:
-        """Break something now, whatever the fault's times say; the number that ``end`` mends it by.
+        """Inject a fault now, ignoring its times, and return the number to pass to ``end``.
 
-        None when there was nothing to break: no leader to name, a host that is down already.
+        Return None if the fault does not apply, e.g. because there is no leader or the host is already down.
         """
         targets = self._resolve(fault)
         if targets is None:
@@ -136,7 +137,7 @@ class Nemesis:
         mend = BREAKERS[kind](self, fault, targets)
         if mend is None:
             return None
-        if kind not in ARMED:  # those fire when they crash
+        if kind not in ARMED:  # armed faults are counted when they fire
             self._count(band)
         self._number += 1
         self._active[self._number] = (band, mend)
@@ -155,19 +156,19 @@ class Nemesis:
             self.on_change(what, f"{band.kind} {' '.join(band.targets)}".strip())
 
     def end(self, number: int) -> bool:
-        """Mend what ``begin`` broke; nothing when it is mended already."""
+        """Heal a fault injected by ``begin``. Idempotent."""
         entry = self._active.pop(number, None)
         if entry is not None:
             band, mend = entry
             mend()
-            if self._has_fired(band):  # not a crash that still waited
+            if self._has_fired(band):  # skip armed crashes that never fired
                 band.end = self.sim.now
                 if band.end > band.begin:
                     self._tell("heal", band)
         return True
 
     def expects(self, when: int, name: str, error: BaseException) -> bool:
-        """A program that ended with this error at ``when`` (virtual ns) was stopped by a disk that failed."""
+        """Return whether an injected disk fault explains a program's failure at ``when`` (virtual ns)."""
         return only(error, (Corruption, OSError)) and any(
             KINDS[band.kind].stops
             and name in band.targets
@@ -176,7 +177,7 @@ class Nemesis:
         )
 
     def _resolve(self, fault: Fault) -> tuple[str, ...] | None:
-        """Names of hosts; None when there is no leader to name, or one of them is not there yet."""
+        """Return the target host names, or None if there is no leader or a target does not exist yet."""
         leader = self._leader() if LEADER in fault.targets else None
         names = [leader if name == LEADER else name for name in fault.targets]
         there = tuple(name for name in names if name in self.sim.hosts)

@@ -1,9 +1,9 @@
-"""What an administrator does to a cluster in trouble: compact, defragment, move the leader, add and remove
-members, turn authentication on. As kinds of faults, so that campaigns can draw, shrink and show them.
+"""A simulated operator: compaction, defragmentation, leader transfer, membership changes and auth.
 
-Each job is a program on a host of its own (op1, op2, ...) that speaks to the members as a client does; it may
-be refused, and it may not know what became of a request. A job that changed something puts it right at its
-end, and does not give up before: ``busy`` says whether all have finished.
+These are modeled as fault kinds, so that campaigns can generate, shrink and report them. Each job is a
+program on a separate host (op1, op2, ...) that uses the client API, so its requests may be rejected or have
+an indeterminate outcome. A job that changes the cluster retries until it has restored it; ``busy`` lists the
+unfinished jobs.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from .wal_corruption import DAMAGES
 
 __all__ = ["CONFIGURATIONS", "LOGIN", "OPERATIONS", "USER", "Operator", "ask", "logged_in"]
 
-#: Who may do everything while authentication is on, and who may read and write ``k/``.
+#: Credentials of root, and of a user who may read and write ``k/``.
 LOGIN: Final = ("root", "root's")
 USER: Final = ("user", "user's")
 _COMPACTION_SECONDS: Final = 0.1
 _RETRY_SECONDS: Final = 0.3
-_TRIES: Final = 5  # of a change that was definitely refused
+_TRIES: Final = 5  # attempts at a change that is definitely rejected
 _REQUEST_SECONDS: Final = 2.0
-_LATE_SECONDS: Final = 8.0  # after these a member has given up what nobody was told of
-_STOP_SECONDS: Final = 2.0  # for a removed member to end by itself
-_STARTS: Final = 10  # looks at a member that was started anew, before the next one's turn
-#: What members may be started anew with while others still have other flags; the first is the next version.
+_LATE_SECONDS: Final = 8.0  # after this, a member has abandoned any request that got no response
+_STOP_SECONDS: Final = 2.0  # time for a removed member to exit by itself
+_STARTS: Final = 10  # polls of a restarted member before moving on to the next
+#: Configurations for rolling restarts, which must interoperate with the old one. The first is an upgrade.
 CONFIGURATIONS: Final[tuple[Mapping[str, Any], ...]] = (
     {"reported_version": "3.5.21", "downgrade_check_time": 1.0},
     {"snapshot_count": 10, "snapshot_catchup_entries": 2, "wal_segment_bytes": 8192},
     {"heartbeat_interval_ms": 50, "election_timeout_ms": 700, "pre_vote": False},
     {"initial_corrupt_check": True, "resident_value_bytes": 0, "strict_reconfig_check": False},
 )
-#: Jobs that harm a disk, and all that change who is a member: one at a time.
+#: Jobs that corrupt a disk, and all jobs that change membership. Only one runs at a time.
 _HARMING: Final = frozenset({"wipe", "forgetful-disk", *DAMAGES})
 _CHANGING: Final = _HARMING | {"grow", "replace", "rolling-restart"}
 _SIGNED_OUT: Final = ("etcdserver: user name is empty", "etcdserver: invalid auth token")
@@ -55,7 +55,7 @@ _Job: TypeAlias = "Callable[[Operator, RpcClient, _Task], Awaitable[None]]"
 
 
 class _Task:
-    """One job: its fault, on whom, and whether it should come to its end."""
+    """One job: its fault, its target and whether it has been asked to finish."""
 
     def __init__(self, fault: Fault, target: str) -> None:
         self.fault = fault
@@ -64,29 +64,29 @@ class _Task:
 
 
 class Operator:
-    """Carries jobs out in one cluster."""
+    """Runs administrative jobs against one cluster."""
 
     def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
         self._sim = sim
         self._cluster = cluster
-        self.compactions: list[tuple[int, int]] = []  # that were asked for: virtual ns, revision
+        self.compactions: list[tuple[int, int]] = []  # requested compactions: (virtual ns, revision)
         self._hosts: list[str] = []
-        self._fresh = len(cluster.names)  # members there have been
-        self._changing: str | None = None  # the host of the job that changes who is a member
+        self._fresh = len(cluster.names)  # number of member names used so far
+        self._changing: str | None = None  # host of the job that is changing membership
         self.ward = FaultAtlas(sim, cluster)
 
     @property
     def busy(self) -> tuple[str, ...]:
-        """The hosts of jobs that have not finished."""
+        """The hosts of unfinished jobs."""
         return tuple(host for host in self._hosts if self._sim.running(host))
 
     def stop(self) -> None:
-        """End all jobs, finished or not."""
+        """Kill all jobs."""
         for host in self._hosts:
             self._sim.kill(host)
 
     def __call__(self, fault: Fault, targets: tuple[str, ...]) -> Mend | None:
-        """Begin what a fault says; the mend asks it to come to an end. None when there is nothing to do."""
+        """Start a fault's job and return a function that asks it to finish, or None if it does not apply."""
         target = targets[0] if targets else ""
         if target and target not in self._cluster.names:
             return None
@@ -94,7 +94,7 @@ class Operator:
         if fault.kind in _CHANGING:
             others = len(self._cluster.names) - 1
             if (fault.kind in _HARMING and others < 2) or (fault.kind == "replace" and not others):
-                return None  # no majority would be left
+                return None  # the cluster would lose its quorum
             if self._changing is not None and self._sim.running(self._changing):
                 return None
             self._changing = host
@@ -119,7 +119,7 @@ class Operator:
     # -- jobs -------------------------------------------------------------------------------------
 
     async def compact(self, client: RpcClient, task: _Task) -> None:
-        """Compact again and again, keeping ``amount`` revisions; every second time wait for the dropping."""
+        """Compact repeatedly, retaining ``amount`` revisions. Every second compaction is physical."""
         physical = False
         while not task.ending:
             try:
@@ -141,7 +141,7 @@ class Operator:
             await _try(member, "Maintenance/Defragment", rpc.DefragmentRequest())
 
     async def move_leader(self, client: RpcClient, task: _Task) -> None:
-        """Ask the leader of the moment to hand over to the target."""
+        """Ask the current leader to transfer leadership to the target."""
         leader = self._cluster.leader()
         if leader is None or leader not in self._cluster.names:
             return
@@ -155,7 +155,7 @@ class Operator:
             await _try(member, "Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=target))
 
     async def grow(self, client: RpcClient, task: _Task) -> None:
-        """Add a member, as a learner first when ``amount`` is 1; at the end remove it again."""
+        """Add a member, as a learner first if ``amount`` is 1, and remove it when the fault ends."""
         name = self._new_name()
         if not await self._add(client, name, learner=task.fault.amount == 1):
             return
@@ -169,7 +169,7 @@ class Operator:
         self._sim.kill(name)
 
     async def replace(self, client: RpcClient, task: _Task) -> None:
-        """Remove a member; another, on a new machine, takes its place."""
+        """Remove a member and add a new one on a new host."""
         if not await self._remove(client, task.target, give_up=True):
             return
         self._cluster.leave(task.target)
@@ -178,8 +178,7 @@ class Operator:
             added = await self._add(client, self._new_name(), learner=False)
 
     async def restart(self, client: RpcClient, task: _Task) -> None:
-        """Start each member anew with other flags and at another peer URL, one after the other, each when the
-        one before serves."""
+        """Perform a rolling restart with new flags and peer URLs, waiting for each member to serve."""
         flags = CONFIGURATIONS[(task.fault.amount - 1) % len(CONFIGURATIONS)]
         self._cluster.upgrading = True
         for name in self._cluster.names:
@@ -195,12 +194,12 @@ class Operator:
                     break
 
     async def wipe(self, client: RpcClient, task: _Task) -> None:
-        """A machine loses its disk: its member is removed, and added again with nothing."""
+        """Wipe a member's disk, remove the member and add it back empty."""
         self.ward.admit(task.target)
         await self._renew(client, task.target)
 
     async def damage(self, client: RpcClient, task: _Task) -> None:
-        """Damage a member's log while it is off: it must notice, and is renewed."""
+        """Corrupt a stopped member's WAL, check that the member detects it, and re-add the member."""
         self.ward.admit(task.target)
         found = await self.ward.finds(task.target, task.fault.kind)
         if found and task.fault.kind != "misread":
@@ -210,9 +209,9 @@ class Operator:
             self._sim.restart(task.target)
 
     async def forget(self, client: RpcClient, task: _Task) -> None:
-        """For a while the disk of a member makes nothing durable; then the power fails, and it is renewed."""
+        """Make a member's disk ignore fsyncs for a while, then cut the power and re-add the member."""
         host = self._sim.host(task.target)
-        host.in_service = False  # if it falls meanwhile, it has forgotten what it promised
+        host.in_service = False  # after a crash it must not restart without its acknowledged writes
         host.disk.lying = True
         while not task.ending and self._sim.running(task.target):
             await self._sim.sleep(_COMPACTION_SECONDS)
@@ -220,7 +219,7 @@ class Operator:
         await self.wipe(client, task)
 
     async def _renew(self, client: RpcClient, name: str) -> None:
-        """Put another member with an empty disk in the place of one, and wait until it has caught up."""
+        """Replace a member with one that has an empty disk, and wait for it to catch up."""
         self._sim.crash(name)
         self._sim.host(name).disk.wipe()
         await self._remove(client, name, give_up=False)
@@ -233,13 +232,13 @@ class Operator:
             await self._sim.sleep(_RETRY_SECONDS)
 
     async def authenticate(self, client: RpcClient, task: _Task) -> None:
-        """Make users and turn authentication on; at the end turn it off."""
+        """Create users and enable authentication. Disable it when the fault ends."""
         await _make_users(client)
         doubt = await _insist(client, "Auth/AuthEnable", rpc.AuthEnableRequest(), lambda: task.ending)
         while not task.ending:
             await client.world.clock.sleep(_RETRY_SECONDS)
         await _insist(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
-        if doubt:  # one that got no answer may be on its way still
+        if doubt:  # an AuthEnable that got no response may still be in flight
             await client.world.clock.sleep(_LATE_SECONDS)
             await _insist(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
 
@@ -250,7 +249,7 @@ class Operator:
         return f"n{self._fresh}"
 
     async def _add(self, client: RpcClient, name: str, *, learner: bool) -> bool:
-        """Add a member and start it; False when the cluster refused."""
+        """Add and start a member. Return False if the cluster rejects the change."""
         request = rpc.MemberAddRequest(peerURLs=[self._cluster.peer_url(name)], isLearner=learner)
 
         async def there() -> bool:
@@ -268,7 +267,7 @@ class Operator:
             if give_up:
                 return False
             member = None
-        while member is None:  # it was there: a member that lags may not know of it yet
+        while member is None:  # it exists, but a lagging member may not know it yet
             await client.world.clock.sleep(_RETRY_SECONDS)
             client.rotate()
             try:
@@ -284,8 +283,10 @@ class Operator:
         return await _change(client, "Cluster/MemberRemove", request, absent, give_up=give_up)
 
     async def _move(self, client: RpcClient, name: str) -> None:
-        """Tell the cluster that a member will be at its other peer URL; not while somebody has yet to begin,
-        who would take the new one for another member's."""
+        """Update a member to its other peer URL.
+
+        Skip this while any member has yet to start, because it would attribute the new URL to another member.
+        """
         if not self._cluster.nodes.keys() >= set(self._cluster.names):
             return
         try:
@@ -311,7 +312,7 @@ class Operator:
                 await _try(client, "Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=member.id))
 
     async def _ids(self, client: RpcClient) -> dict[str, int]:
-        """Member ids by host."""
+        """Return member IDs by host."""
         members = await logged_in(client, client.members)
         return {self._cluster.host_at(member.peer_urls[0]): member.id for member in members}
 
@@ -338,13 +339,13 @@ OPERATIONS: Final[Mapping[str, _Job]] = MappingProxyType({
 
 
 async def ask(client: RpcClient, method: str, request: Any) -> Any:
-    """Make any unary call, e.g. ``Auth/UserAdd``; logs in when authentication turns out to be on."""
+    """Make a unary call, e.g. ``Auth/UserAdd``, and log in if authentication turns out to be enabled."""
     path = f"/etcdserverpb.{method}"
     return await logged_in(client, lambda: client.call(path, request, METHODS[path].response.FromString))
 
 
 async def logged_in(client: RpcClient, call: Callable[[], Awaitable[Any]]) -> Any:
-    """Make a call; once more with a token when it failed for want of one."""
+    """Make a call. If it fails for lack of a valid token, log in and retry once."""
     try:
         return await call()
     except RpcError as error:
@@ -355,7 +356,7 @@ async def logged_in(client: RpcClient, call: Callable[[], Awaitable[Any]]) -> An
 
 
 async def _try(client: RpcClient, method: str, request: Any) -> str:
-    """Make a call; what was wrong, "" for nothing."""
+    """Make a call and return its error message, or "" on success."""
     try:
         await ask(client, method, request)
     except TercetError as error:
@@ -364,7 +365,7 @@ async def _try(client: RpcClient, method: str, request: Any) -> str:
 
 
 async def _insist(client: RpcClient, method: str, request: Any, enough: Callable[[], bool]) -> bool:
-    """Ask until it is done, or enough; whether some try had no good answer."""
+    """Retry a call until it succeeds or ``enough()`` is true. Return whether any attempt failed."""
     doubt = False
     while await _try(client, method, request):
         doubt = True
@@ -378,7 +379,7 @@ async def _insist(client: RpcClient, method: str, request: Any, enough: Callable
 async def _change(
     client: RpcClient, method: str, request: Any, done: Callable[[], Awaitable[bool]], *, give_up: bool
 ) -> bool:
-    """Change who is a member and be sure of it; False when it was refused and has never been in doubt."""
+    """Retry a membership change until its outcome is known. Return False if it definitely did not happen."""
     refusals, doubt = 0, False
     while True:
         try:
@@ -398,7 +399,7 @@ async def _change(
 
 
 async def _make_users(client: RpcClient) -> None:
-    """Root, and a user who may read and write ``k/``; whatever exists already stays."""
+    """Create root and a user who may read and write ``k/``, unless they exist."""
     for name, password in (LOGIN, USER):
         await _try(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
     await _try(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name="root"))

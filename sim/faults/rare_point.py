@@ -1,8 +1,8 @@
-"""Trouble at the worst moment: a member has just begun something rare, and its disk and connections fail it.
+"""The fault-at-rare-point injector: slow a member's disk and reset its connections in a rare code path.
 
-What waits for a slow write is seldom met by anything else, and then mostly by a connection that breaks while
-the other side goes on at once. So the first time that a member comes by each point that is not passed all the
-time (``sim.world.probe``), its disk takes long for a while, and its connections to other members break.
+Random faults seldom overlap with code that is waiting for a slow write, least of all with a connection reset
+followed by an immediate retry. So the first time a member hits each rare failpoint (``sim.world.probe``), its
+disk slows down for a while and its peer connections are reset.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from .context import FaultContext, Mend, others
 __all__ = ["trouble"]
 
 _SLOW_SECONDS: Final = 1
-_TIMES: Final = 1000  # as long as otherwise does a sync take then: up to 1.5 s
+_TIMES: Final = 1000  # fsync latency factor, which gives up to 1.5 s
 _MS: Final = 1_000_000
 
 
 def trouble(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend:
-    """``fault.amount``: ms between such a point and the end of the connections."""
+    """Inject the fault. ``fault.amount`` is the delay in ms between the failpoint and the reset."""
     mends: list[Mend] = []
     for name in stage.nodes:
         one = _Trouble(stage, name, fault.amount * _MS)
@@ -35,7 +35,7 @@ def trouble(stage: FaultContext, fault: Fault, targets: tuple[str, ...]) -> Mend
 
 
 class _Trouble:
-    """What befalls one member."""
+    """The state of the fault on one member."""
 
     def __init__(self, stage: FaultContext, name: str, delay: int) -> None:
         self._stage, self._name, self._delay = stage, name, delay
@@ -44,7 +44,9 @@ class _Trouble:
         self._over = False
 
     def begin(self, point: str) -> None:
-        """The member comes by a point; nothing happens while it has trouble, nor twice at the same one."""
+        """Handle a failpoint hit, unless the fault is already active or has fired at this failpoint
+        before.
+        """
         if self._faster is not None or point in self._seen:
             return
         self._seen.add(point)
@@ -56,7 +58,7 @@ class _Trouble:
         sim.engine.after(_SLOW_SECONDS * SECOND, self._relieve)
 
     def end(self) -> None:
-        """Nothing more happens."""
+        """Heal the fault and disable further resets."""
         self._over = True
         self._relieve(None)
 

@@ -1,8 +1,8 @@
-"""Damage to a member's log while its machine is off, chosen so that the member must notice it.
+"""Detectable corruption of a stopped member's WAL.
 
-A disk that forgets the newest record without a trace cannot be found out by anybody who has only that disk.
-So no damage here takes the last record alone: what is hit is bytes that a checksum covers, a record that
-others follow, or the length of a file.
+If a disk loses its newest record without a trace, no reader of that disk alone can detect it. These faults
+therefore never remove only the last record. They hit checksummed bytes, a record that has successors, or the
+length of a file.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def _segments(disk: SimDisk) -> list[Inode]:
 
 
 def _records(segment: Inode) -> list[int]:
-    """Where the records of a segment begin, and where the last one ends."""
+    """Return the start offset of each record in a segment, and the end offset of the last one."""
     data, offset = segment.read(0, segment.size), HEADER_BYTES
     found = [offset]
     while frame := frame_at(data, offset):
@@ -36,7 +36,7 @@ def _records(segment: Inode) -> list[int]:
 
 
 def _flip_a_bit(disk: SimDisk, rng: random.Random) -> bool:
-    """Bit rot in some record."""
+    """Flip a bit in a random record."""
     rotten = [(segment, _records(segment)[-1]) for segment in _segments(disk)]
     rotten = [(segment, end) for segment, end in rotten if end > HEADER_BYTES]
     if not rotten:
@@ -47,7 +47,7 @@ def _flip_a_bit(disk: SimDisk, rng: random.Random) -> bool:
 
 
 def _bring_back_a_sector(disk: SimDisk, rng: random.Random) -> bool:
-    """A write was lost or went elsewhere: a sector holds the zeros that were there before; others follow."""
+    """Simulate a lost or misdirected write by zeroing a sector that later records follow."""
     lost = [
         (segment, start)
         for segment in _segments(disk)
@@ -62,22 +62,22 @@ def _bring_back_a_sector(disk: SimDisk, rng: random.Random) -> bool:
 
 
 def _cut_the_tail(disk: SimDisk, rng: random.Random) -> bool:
-    """The end of a file is gone, perhaps nearly all of it."""
+    """Truncate a segment by a random amount, possibly down to its header."""
     segment = rng.choice(_segments(disk))
     segment.cut_tail(rng.randint(1, segment.size - HEADER_BYTES))
     return True
 
 
 def _read_wrongly(disk: SimDisk, rng: random.Random) -> bool:
-    """Flip one bit in every read until the ward resets ``misreads``; the stored data stays intact.
+    """Flip one bit in every read until the fault atlas resets ``misreads``. The stored data stays intact.
 
-    One read would not do: the format check at startup reads first, and it ignores damage.
+    One read is not enough: the format check at startup reads first, and it ignores corruption.
     """
     disk.misreads = 1 << 30
     return True
 
 
-#: What each kind of fault does to the disk of a machine that is off; False: there was nothing to damage.
+#: Corruption functions by fault kind. Each returns False if there was nothing to corrupt.
 DAMAGES: Final[Mapping[str, Callable[[SimDisk, random.Random], bool]]] = MappingProxyType({
     "rot": _flip_a_bit,
     "misread": _read_wrongly,

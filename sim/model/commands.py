@@ -1,4 +1,4 @@
-"""``tercet sim explore``: look for a schedule that breaks the core, shrink it, say how to see it again."""
+"""``tercet sim explore``: search for a schedule that violates an invariant, shrink it and print a replay."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ _RANDOM = ("seed", "schedules", "minutes", "seconds", "jobs")
 
 
 def explore_command(plant: Planter) -> click.Command:
-    """The command; ``plant(name)`` puts a planted bug in place (ValueError: no such bug)."""
+    """Return the command. ``plant(name)`` plants a bug, or raises ``ValueError`` for an unknown name."""
 
     @click.command(
-        "explore", cls=SearchCommand, short_help="Search schedules of the pure core for a broken invariant."
+        "explore", cls=SearchCommand, short_help="Model-check the Raft core for invariant violations."
     )
     @search_options
     def command(mutation: str | None, **chosen: Any) -> None:
-        """Search schedules of the pure core: the properties of Raft after every step.
+        """Model-check the Raft core, verifying Raft's safety properties after every step.
 
-        At random: long schedules with every kind of fault, and at the end a majority must get on by itself.
-        Exhaustively: every order of deliveries, losses and timeouts within --terms and --entries, with so
-        many --crashes, --duplicates and so on; the shortest run to a violation is told.
+        Random search runs long schedules with all fault kinds, and then requires a majority to make progress.
+        Exhaustive search explores every order of deliveries, losses and timeouts within --terms, --entries,
+        --crashes and the other bounds, and prints the shortest counterexample.
 
-        Exit code 0: all valid; 1: a violation was found; 2: not run, or a limit was hit.
+        Exit code: 0 if valid, 1 if a violation was found, 2 if the search did not run or hit a limit.
         """
         output = Output(mutation, chosen["trace"], chosen["as_json"])
         try:
@@ -51,14 +51,14 @@ def explore_command(plant: Planter) -> click.Command:
 
 
 def _search(output: Output, chosen: dict[str, Any]) -> Callable[[], int]:
-    """What is to be done; it returns the exit code.
+    """Return a function that runs the selected search and returns the exit code.
 
     Raises:
-        ValueError: the options do not go together, or a value means nothing.
+        ValueError: The options conflict or a value is invalid.
     """
     if chosen["exhaustive"]:
         if chosen["at_random"] or chosen["replay"]:
-            raise ValueError("--exhaustive does not go with --random or --replay")
+            raise ValueError("--exhaustive cannot be combined with --random or --replay")
         return partial(
             search_scope,
             _scope(chosen),

@@ -1,4 +1,4 @@
-"""The options of ``tercet sim explore``: what may be searched, and how long, in sections of its help."""
+"""The options of ``tercet sim explore``, grouped into help sections."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from ..output_files import OutputFile
 
 __all__ = ["SearchCommand", "search_options"]
 
-_ANY, _RANDOM, _EXHAUSTIVE = "Any search", "Random schedules (the default)", "Every interleaving of a scope"
+_ANY, _RANDOM, _EXHAUSTIVE = ("Common options"), "Random schedules (the default)", "Exhaustive search"
 _COUNT = click.IntRange(0, 15)
 
 
 class _Option(click.Option):
-    """An option that knows in which section of the help it stands."""
+    """An option that belongs to a help section."""
 
     def __init__(self, *words: Any, section: str, **settings: Any) -> None:
         super().__init__(*words, **settings)
@@ -24,7 +24,7 @@ class _Option(click.Option):
 
 
 class SearchCommand(click.Command):
-    """A command whose help shows its options section by section."""
+    """A command whose help groups options by section."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the sections in the order of their first options."""
@@ -51,15 +51,15 @@ _OPTIONS = (
         _ANY,
         "--nodes",
         type=click.IntRange(1, 9),
-        help="Voters at the beginning [default: 5, or 3 with --exhaustive].",
+        help="Initial number of voters [default: 5, or 3 with --exhaustive].",
     ),
-    _option(_ANY, "--minutes", type=click.FloatRange(min=0.0), help="CPU time at most."),
+    _option(_ANY, "--minutes", type=click.FloatRange(min=0.0), help="CPU time limit."),
     _option(_ANY, "--mutation", metavar="NAME", help="Plant a bug, e.g. commit-old-term."),
     _option(
         _ANY,
         "--consequences",
         is_flag=True,
-        help="Do not compare promises with the disk when they are sent; wait for what follows.",
+        help="Skip the durability check on outgoing messages; report only the violations that result.",
     ),
     _option(
         _ANY,
@@ -68,13 +68,15 @@ _OPTIONS = (
         metavar="FILE",
         help="Write the failing (or replayed) run as a trace for 'tercet trace'.",
     ),
-    _option(_ANY, "--json", "as_json", is_flag=True, help="One JSON object a line."),
-    _option(_RANDOM, "--random", "at_random", is_flag=True, help="Long schedules with every kind of fault."),
+    _option(_ANY, "--json", "as_json", is_flag=True, help="Print one JSON object per line."),
+    _option(
+        _RANDOM, "--random", "at_random", is_flag=True, help="Run long random schedules with all fault kinds."
+    ),
     _option(
         _RANDOM,
         "--schedules",
         type=click.IntRange(min=1),
-        help="How many at most [default: 1000, with --minutes: no limit].",
+        help="Maximum number of schedules [default: 1000, or unlimited with --minutes].",
     ),
     _option(
         _RANDOM,
@@ -82,23 +84,23 @@ _OPTIONS = (
         type=click.FloatRange(min=0.1),
         default=8.0,
         show_default=True,
-        help="Virtual time with faults in each schedule.",
+        help="Length of each schedule's fault phase in virtual time.",
     ),
-    _option(_RANDOM, "--seed", type=int, help="The first seed; one is picked and printed if not given."),
+    _option(_RANDOM, "--seed", type=int, help="The first seed [default: random, and printed]."),
     _option(
         _RANDOM,
         "--jobs",
         type=click.IntRange(1, 256),
         default=1,
         show_default=True,
-        help="Processes; the result does not depend on it.",
+        help="Number of worker processes. Does not affect the result.",
     ),
-    _option(_RANDOM, "--replay", metavar="SCHEDULE", help="Run one schedule, as printed by a failure."),
+    _option(_RANDOM, "--replay", metavar="SCHEDULE", help="Replay a schedule printed by a failed search."),
     _option(
         _EXHAUSTIVE,
         "--exhaustive",
         is_flag=True,
-        help="Messages are lost, late and reordered at will; the shortest run to a violation is told.",
+        help="Explore all message losses, delays and reorderings; print the shortest counterexample.",
     ),
     _option(
         _EXHAUSTIVE,
@@ -106,7 +108,7 @@ _OPTIONS = (
         type=click.IntRange(1, 15),
         default=2,
         show_default=True,
-        help="Nobody campaigns beyond this term.",
+        help="Maximum term of any election.",
     ),
     _option(_EXHAUSTIVE, "--entries", type=_COUNT, default=2, show_default=True, help="Proposals."),
     _option(
@@ -114,42 +116,42 @@ _OPTIONS = (
         "--change",
         multiple=True,
         metavar="CHANGE",
-        help="A configuration change, e.g. 'add 4' or 'remove 1, add 4'; again for one more, in order.",
+        help="A configuration change, e.g. 'add 4' or 'remove 1, add 4'. Repeat for a sequence.",
     ),
     _option(
         _EXHAUSTIVE,
         "--lasting/--once",
         default=True,
         show_default=True,
-        help="Messages arrive any number of times, at any time; or once, which is less, and slower.",
+        help="Deliver each message any number of times, or at most once (fewer behaviors, and slower).",
     ),
     _option(
         _EXHAUSTIVE,
         "--pre-vote",
         is_flag=True,
-        help="Whoever campaigns asks first; without it more can happen, and faster.",
+        help="Enable PreVote. Without it, the search covers more behaviors and is faster.",
     ),
-    _count("duplicates", "With --once: messages that arrive twice."),
-    _count("crashes", "Crashes, each with a restart."),
-    _count("slow-writes", "Writes during which other things happen."),
-    _count("stalls", "Times that a state machine stands still."),
+    _count("duplicates", "With --once: number of duplicated messages."),
+    _count("crashes", "Crashes, each followed by a restart."),
+    _count("slow-writes", "Writes that overlap with other events."),
+    _count("stalls", "State machine stalls."),
     _count("beats", "Heartbeats."),
     _count("reads", "Reads."),
-    _count("transfers", "Transfers of leadership."),
-    _count("batch", "Entries in one append at most, 0: as many as there are."),
+    _count("transfers", "Leadership transfers."),
+    _count("batch", "Maximum entries per AppendEntries; 0 means unlimited."),
     _option(
         _EXHAUSTIVE,
         "--memory-mb",
         type=click.IntRange(min=64),
         default=8192,
         show_default=True,
-        help="Give up beyond this.",
+        help="Stop the search at this memory usage.",
     ),
 )
 
 
 def search_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command all options of a search."""
+    """Add all search options to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command

@@ -1,1 +1,1 @@
-"""The simulated world for programs that know no ``World``: ordinary Trio code, third-party code included."""
+"""A simulation testbed for ordinary Trio code, including third-party code, that does not use ``World``."""

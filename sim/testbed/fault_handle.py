@@ -1,4 +1,4 @@
-"""Something that a test broke, and how it is put right."""
+"""A handle to a fault injected by a test."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ __all__ = ["FaultHandle"]
 
 
 class FaultHandle:
-    """``heal`` it, or break it for a ``with`` block only."""
+    """An active fault. Call ``heal``, or use it as a context manager that heals on exit."""
 
     def __init__(self, mend: Callable[[], object]) -> None:
         self._mend = mend
         self.healed = False
 
     def heal(self) -> None:
-        """Put right what was broken; nothing happens the second time."""
+        """Heal the fault. Idempotent."""
         if not self.healed:
             self.healed = True
             self._mend()

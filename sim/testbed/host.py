@@ -1,7 +1,7 @@
-"""A machine of a simulated world that runs ordinary async functions.
+"""A simulated host that runs ordinary async functions.
 
-They are started again from their beginning after a crash, as a service manager does it, until they have
-returned once. What one raises is never lost: it goes to whoever waits for it, else it ends the test.
+Like a service manager, the host restarts each function after a crash until it has finished once. Exceptions
+are never lost: they propagate to the task that awaits the program, or otherwise fail the test.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tercet.net.world import World
 from ..world.host import CURRENT_PROCESS, Process
 from ..world.world import SimWorld
 
-__tracebackhide__ = True  # pytest shows the test's own code
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["Program", "SimulatedHost"]
 
@@ -25,15 +25,15 @@ T = TypeVar("T")
 
 
 class Program(Generic[T]):
-    """One async function on one host, until it has returned or raised."""
+    """An async function that runs on a host until it returns or raises."""
 
     def __init__(
         self, host: SimulatedHost, function: Callable[..., Awaitable[T]], args: tuple[Any, ...]
     ) -> None:
         self.host = host
         self.name = getattr(function, "__name__", "program")
-        self.starts = 0  # more than one: it was killed in between
-        self.awaited = False  # somebody will see what it raises
+        self.starts = 0  # greater than 1 if it was killed and restarted
+        self.awaited = False  # a waiter will receive its exception
         self._function = function
         self._args = args
         self._result: outcome.Outcome[T] | None = None
@@ -41,28 +41,28 @@ class Program(Generic[T]):
 
     @property
     def over(self) -> bool:
-        """It has returned or raised; a crash does not count."""
+        """Whether the function has returned or raised. A crash does not count."""
         return self._over.is_set()
 
     async def wait(self) -> T:
-        """What the function returns, however often its host crashes before; raises what it raises."""
+        """Return the function's result or raise its exception, waiting across any crashes of the host."""
         self.awaited = True
         await self._over.wait()
         if isinstance(self._result, outcome.Error):
-            raise self._result.error  # here, where pytest does not look
+            raise self._result.error  # raised here, in a frame that pytest hides
         assert self._result is not None
         return self._result.unwrap()
 
     async def _run(self, process: Process) -> None:
         self.starts += 1
         if self.starts > 1:
-            self.host.tell(f"begins {self.name} again")
+            self.host.tell(f"restarts {self.name}")
         try:
             result: outcome.Outcome[T] = outcome.Value(await self._function(*self._args))
         except Exception as error:
             result = outcome.Error(error)
         if not process.alive:
-            return  # last words
+            return  # ignore the result of a killed program
         self._result = result
         self._over.set()
         if isinstance(result, outcome.Error) and not self.awaited:
@@ -70,7 +70,7 @@ class Program(Generic[T]):
 
 
 class SimulatedHost:
-    """A machine by name, with an address and clocks of its own.
+    """A named host with a separate address and clocks.
 
     Example::
 
@@ -90,11 +90,11 @@ class SimulatedHost:
         tell: Callable[[str], None],
     ) -> None:
         self.name = name
-        self.tell = tell  # told what a person should know of
-        self.lost = lost  # told what a program raised that nobody waits for
+        self.tell = tell  # adds an event to the timeline
+        self.lost = lost  # called with the exception of a program that has no waiter
         self._sim = sim
-        self._programs: list[Program[Any]] = []  # that have not ended
-        self._wanted = trio.Event()  # there is a new one
+        self._programs: list[Program[Any]] = []  # unfinished programs
+        self._wanted = trio.Event()  # set when a program is added
         sim.start(name, self._boot)
 
     def __repr__(self) -> str:
@@ -105,24 +105,28 @@ class SimulatedHost:
 
     @property
     def running(self) -> bool:
-        """It is neither killed nor without power."""
+        """Whether the host is powered on and has not been killed."""
         return self._sim.running(self.name)
 
     def start(self, function: Callable[..., Awaitable[T]], *args: Any) -> Program[T]:
-        """Run ``await function(*args)`` here, beside what runs already; after a crash again."""
+        """Start ``await function(*args)`` on this host, concurrently with others. It restarts after a
+        crash.
+        """
         if not callable(function):
-            raise TypeError(f"need an async function and its arguments, as in run(work, 1), got {function!r}")
+            raise TypeError(
+                f"expected an async function and its arguments, as in run(work, 1), got {function!r}"
+            )
         program = Program(self, function, args)
         self._programs.append(program)
         self._wanted.set()
         return program
 
     async def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """``start`` it and ``wait`` for it."""
+        """Start a function on this host and return its result."""
         return await self.start(function, *args).wait()
 
     async def _boot(self, _: World) -> None:
-        """Start what has not ended, and whatever is wanted later; never ends by itself."""
+        """Start all unfinished programs, then each one that is added later. Never returns."""
         process = CURRENT_PROCESS.get()
         self._programs = [program for program in self._programs if not program.over]
         started = 0

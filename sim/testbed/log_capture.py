@@ -1,4 +1,4 @@
-"""What programs log, as lines of the story that a failed test tells."""
+"""Capture the log records of simulated programs for the timeline of a failed test."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ..world.host import CURRENT_PROCESS
 
 __all__ = ["told_logs"]
 
-#: An object's place in memory: another one each time, and of no use to a person.
+#: Memory addresses in reprs, which are nondeterministic and uninformative.
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
@@ -36,7 +36,7 @@ class _Teller(logging.Handler):
 
 @contextmanager
 def told_logs(tell: Callable[[str, str], None]) -> Iterator[None]:
-    """Tell host and text of every line that programs log in the body, at the levels that are switched on."""
+    """Call ``tell(host, text)`` for each line that programs log in the body at an enabled level."""
     teller = _Teller(tell)
     logging.getLogger().addHandler(teller)
     try:

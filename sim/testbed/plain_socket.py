@@ -1,6 +1,6 @@
-"""``socket.socket`` for servers that bind and listen themselves and hand the socket to Trio.
+"""A ``socket.socket`` replacement for servers that bind and listen before passing the socket to Trio.
 
-hypercorn and anyio do so. What would block is not there: nothing but Trio waits in a simulated world.
+hypercorn and anyio do this. Blocking methods are omitted, because only Trio may wait in a simulation.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ __all__ = ["PlainSocket", "from_plain_socket", "new_socket"]
 
 
 class PlainSocket:
-    """A simulated socket before Trio has it."""
+    """A simulated socket that has not been passed to Trio yet."""
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         if fileno is not None:
-            raise OSError("no descriptor of the real machine exists in this world")
+            raise OSError("real file descriptors are not available in a simulation")
         known = socket.AF_INET if family == -1 else family, socket.SOCK_STREAM if type == -1 else type
         made = trio.socket.socket(*known, max(proto, 0))
         assert isinstance(made, SimSocket)
@@ -52,20 +52,20 @@ class PlainSocket:
         return self.simulated.fileno()
 
     def setblocking(self, flag: bool) -> None:
-        """Nothing changes: it never blocks."""
+        """Do nothing: the socket never blocks."""
 
     def set_inheritable(self, inheritable: bool) -> None:
-        """Nothing changes: there are no child processes."""
+        """Do nothing: there are no child processes."""
 
     def close(self) -> None:
         self.simulated.close()
 
 
 def new_socket(_: type[socket.socket], *args: Any, **options: Any) -> PlainSocket:
-    """``socket.socket.__new__``."""
+    """Stand in for ``socket.socket.__new__``."""
     return PlainSocket(*args, **options)
 
 
 def from_plain_socket(sock: PlainSocket) -> trio.socket.SocketType:
-    """``trio.socket.from_stdlib_socket``."""
+    """Stand in for ``trio.socket.from_stdlib_socket``."""
     return sock.simulated

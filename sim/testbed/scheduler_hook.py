@@ -1,9 +1,9 @@
-"""Stop the tasks of a host wherever they wait, also in Trio's own sleeps, events and channels.
+"""Pause or kill a host's tasks at any await, including Trio's native sleeps, events and channels.
 
-The ports of a ``World`` hold back what would wake a paused program. Ordinary Trio code wakes its tasks in
-other ways, too; so here every task passes the gate before it runs. Tasks of a paused host are kept until it
-resumes. A task of a program that was killed raises ``ProcessDied`` wherever it waits, in a shielded sleep,
-too: nothing of a dead program goes on, but its ``finally`` blocks run.
+The ports of a ``World`` defer the wakeups of a paused program, but ordinary Trio code has other ways to wake
+tasks. This scheduler hook therefore filters every task before it runs. Tasks of a paused host are deferred
+until it resumes. Tasks of a killed program raise ``ProcessDied`` at their current await, even in a shielded
+scope, so only their ``finally`` blocks run.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _CHANGE_RATE = 0.01  # per batch of tasks
 
 
 class Priorities:
-    """Which of several tasks that could run goes first, by PCT: a random priority each, for good.
+    """Probabilistic concurrency testing (PCT): orders runnable tasks by fixed random priorities.
 
-    Under a shuffle a race that must go one way ten times in a row is seen in one of 1024 runs, here in every
-    second. Now and then the task that runs falls behind all others: the paper's priority change points, drawn
-    step by step, since nobody knows how many steps a run will have.
+    A race that must go the same way 10 times in a row occurs in 1 of 1,024 runs with shuffling, but in 1 of 2
+    with priorities. Occasionally the running task drops to the lowest priority. These are the paper's
+    priority change points, sampled per step because the length of a run is not known in advance.
 
     Source: Burckhardt, Kothari, Musuvathi, Nagarakatte, "A randomized scheduler with probabilistic guarantees
     of finding bugs", ASPLOS 2010.
@@ -39,7 +39,7 @@ class Priorities:
         self._lowest = 0.0
 
     def order(self, batch: list[trio.lowlevel.Task]) -> None:
-        """Sort tasks, the first to run last."""
+        """Sort the batch in place so that the task to run first is last."""
         for task in batch:
             if task not in self._of:
                 self._of[task] = self._chance.random()
@@ -50,15 +50,15 @@ class Priorities:
 
 
 class HostScheduler:
-    """The gate (``seeds.SchedulerHook``) of one world.
+    """The ``seeds.SchedulerHook`` of one world.
 
     Args:
-        priorities: put tasks in order; None: Trio's shuffle does, by the seed.
+        priorities: Orders the tasks. None uses Trio's seeded shuffle.
     """
 
     def __init__(self, priorities: Priorities | None = None) -> None:
         self._priorities = priorities
-        #: Told of a task before whose next step its host was stopped (the fault ``pause-at-step``).
+        #: Called with the task that was about to run when ``pause-at-step`` paused its host.
         self.on_stop: Callable[[Host, trio.lowlevel.Task], None] | None = None
         self._kept: dict[Host, list[trio.lowlevel.Task]] = {}
 

@@ -1,10 +1,10 @@
-"""The machine as ordinary programs see it: clocks, entropy, sockets and threads of the host that they run on.
+"""Redirect the standard library's clocks, entropy, sockets and threads to the caller's simulated host.
 
-A driver of ours asks its ``World``. Other code calls ``datetime.now``, ``uuid.uuid4`` or
-``trio.to_thread.run_sync``; in a simulated world these answer for the host of the task that calls. A thread's
-work is done in place: it takes no time, and it must not touch the real machine either.
+Tercet's drivers use their ``World``, but other code calls ``datetime.now``, ``uuid.uuid4`` or
+``trio.to_thread.run_sync``. In a simulation, these use the host of the calling task. Work meant for a thread
+runs inline, takes no virtual time, and must not access the real system either.
 
-Not seen: a copy of ``time.monotonic`` or ``time.perf_counter`` that a module made before the run.
+Not patched: references to ``time.monotonic`` or ``time.perf_counter`` that were bound before the run.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = ["host_dates", "stand_ins"]
 
 
 def stand_ins(seed: int) -> StandIns:
-    """What answers for the real machine in the world of a seed."""
+    """Return the replacements for system functions in the world with this seed."""
     return {
         "os.urandom": stream(seed, "entropy").randbytes,
         "socket.socket": new_socket,
@@ -42,7 +42,7 @@ def stand_ins(seed: int) -> StandIns:
 
 @contextmanager
 def host_dates() -> Iterator[None]:
-    """Let ``datetime.now`` and every copy of ``time.time`` read the clock of the caller's host."""
+    """Make ``datetime.now`` and all references to ``time.time`` read the clock of the caller's host."""
     began = time.time_ns() - _real_monotonic_ns()
 
     def time_ns() -> int:
@@ -54,7 +54,7 @@ def host_dates() -> Iterator[None]:
 
 
 def _clock(name: str, read: Callable[[], float]) -> StandIns:
-    """``time.NAME`` in seconds and ``time.NAME_ns``."""
+    """Return replacements for ``time.NAME`` and ``time.NAME_ns``."""
     return {f"time.{name}": read, f"time.{name}_ns": lambda: round(read() * 1e9)}
 
 

@@ -1,4 +1,4 @@
-"""Where tasks wait, in the user's own lines."""
+"""Report where tasks are blocked in user code."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _INSTALLED = "site-packages"
 
 
 def place_of(task: trio.lowlevel.Task) -> str | None:
-    """``work at jobs.py:31``: the innermost line that is not a library's; None: there is none."""
+    """Return a task's innermost non-library location, e.g. ``work at jobs.py:31``, or None."""
     found = None
     for frame, line in task.iter_await_frames():
         code = frame.f_code
@@ -27,7 +27,7 @@ def place_of(task: trio.lowlevel.Task) -> str | None:
 
 
 def waiting() -> list[str]:
-    """A line for each task of the hosts' programs, saying where it waits. To be called in a run."""
+    """Return one line per task of the hosts' programs with its location. Call this during a run."""
     root = trio.lowlevel.current_root_task()
     return [] if root is None else [line for task in _below(root) if (line := _line(task))]
 

@@ -1,8 +1,8 @@
-"""What a test of one's own Trio code is given: hosts, a cluster, and everything that may go wrong.
+"""The simulation API for testing user Trio code: hosts, a cluster and fault injection.
 
-The test itself runs on a host of its own, ``test``, which no fault hits. Programs on the other hosts use Trio
-and its sockets as ever; hosts find each other by name. Members of a cluster are the shipped ones, and
-``tercet.connect()`` finds them from every host.
+The test runs on a separate host, ``test``, which faults never target. Programs on other hosts use Trio and
+its sockets as usual and resolve each other by name. Cluster members run the production code, and
+``tercet.connect()`` reaches them from every host.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from .scheduler_hook import HostScheduler, Priorities
 from .stdlib_patches import host_dates, stand_ins
 from .task_stacks import place_of, waiting
 
-__tracebackhide__ = True  # pytest shows the test's own code
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["NotDeterministic", "SimTimeout", "SimulatedWorld", "TimelineEvent"]
 
@@ -50,15 +50,15 @@ _TEST = "test"
 
 
 class SimTimeout(AssertionError):
-    """The test had not ended when its virtual time was over."""
+    """The test exceeded its virtual time limit."""
 
 
 class NotDeterministic(AssertionError):
-    """A state machine of one's own looks at more than its arguments and fields."""
+    """A user state machine depends on something other than its arguments and fields."""
 
 
 class TimelineEvent(NamedTuple):
-    """One line of what happened: virtual seconds since the test began, where, and what."""
+    """An event in the timeline: virtual seconds since the test started, the host and a description."""
 
     at: float
     host: str
@@ -66,7 +66,7 @@ class TimelineEvent(NamedTuple):
 
 
 class SimulatedWorld:
-    """A world of its own, made from a seed; good for one ``run``.
+    """A simulated world determined by a seed. Supports a single ``run``.
 
     Example::
 
@@ -78,14 +78,14 @@ class SimulatedWorld:
         assert tercet.SimulatedWorld(7, members=3).run(test) > 1
 
     Args:
-        seed: everything that happens is a function of it, and of what follows.
-        members: of a cluster, n1, n2, ...; 0: there is none.
-        clients: hosts for programs, c1, c2, ...; ``host`` makes more.
-        schedule: faults, from the beginning of the test on.
-        pct: let tasks have lasting priorities instead of a new order each time.
-        limit: virtual seconds that the test may take, > 0.
-        machines: state machines of one's own that the members have.
-        trace: gets the bytes of a trace of all members as they come, with what happened on the other hosts.
+        seed: Determines the run, together with the other arguments.
+        members: Number of cluster members (n1, n2, ...). 0 means no cluster.
+        clients: Number of hosts for programs (c1, c2, ...). ``host`` adds more.
+        schedule: Faults, timed from the start of the test.
+        pct: Order tasks by fixed random priorities (PCT) instead of shuffling each batch.
+        limit: Timeout for the test in virtual seconds, > 0.
+        machines: User state machines to run on the members.
+        trace: Incrementally receives an encoded trace of all members, including events on other hosts.
     """
 
     def __init__(
@@ -118,11 +118,11 @@ class SimulatedWorld:
         self._begun = 0.0
         self._scope = trio.CancelScope()
         self._error: BaseException | None = None
-        #: All hosts that programs run on, by name; members are not among them.
+        #: The hosts that run programs, by name, excluding members.
         self.hosts: dict[str, SimulatedHost] = {}
-        #: Chance for the test and its programs: the same draws for the same seed.
+        #: A seeded random generator for the test and its programs.
         self.random: random.Random = stream(seed, "test")
-        #: What happened so far, in order.
+        #: The timeline of events so far.
         self.happenings: list[TimelineEvent] = []
 
     def _make_cluster(self, members: int) -> Cluster:
@@ -139,25 +139,25 @@ class SimulatedWorld:
 
     @property
     def clients(self) -> tuple[SimulatedHost, ...]:
-        """The hosts that the test asked for."""
+        """The client hosts c1, c2, ..."""
         return tuple(self.hosts[f"c{number + 1}"] for number in range(self._clients))
 
     @property
     def leader(self) -> str | None:
-        """The member that leads now; None when none does."""
+        """The current leader, or None."""
         return self._leader()
 
     @property
     def now(self) -> float:
-        """Virtual seconds since the test began, whatever the clocks of hosts say."""
+        """Virtual seconds since the test started, independent of the hosts' clocks."""
         return self._sim.now - self._begun
 
     def host(
         self, name: str, function: Callable[..., Awaitable[object]] | None = None, *args: Any
     ) -> SimulatedHost:
-        """The host of that name, made when it is new; with a function: it runs there, after crashes again."""
+        """Return the named host, creating it if necessary. Start ``function`` on it, if one is given."""
         if name in self.members or name == _TEST:
-            raise ValueError(f"{name!r} is no host for programs: choose another name")
+            raise ValueError(f"host name {name!r} is reserved; choose another name")
         if name not in self.hosts:
             self._chaos.nodes = (*self._chaos.nodes, name)
             self.hosts[name] = SimulatedHost(self._sim, name, self._lost, partial(self._tell, name))
@@ -166,37 +166,37 @@ class SimulatedWorld:
         return self.hosts[name]
 
     async def run_clients(self, function: Callable[..., Awaitable[T]], *args: Any) -> list[T]:
-        """Run ``await function(*args)`` on every client at once; what they return, in order."""
+        """Run ``await function(*args)`` concurrently on all clients and return the results in order."""
         programs = [host.start(function, *args) for host in self.clients]
         return [await program.wait() for program in programs]
 
     def note(self, text: str) -> None:
-        """Add a line to what happened; it is told when the test fails."""
+        """Add a line to the timeline, which is shown if the test fails."""
         self._tell(CURRENT_PROCESS.get().host.name, text)
 
     # -- faults -----------------------------------------------------------------------------------
 
     def cut(self, one: str | SimulatedHost, *others: str | SimulatedHost) -> FaultHandle:
-        """Let nothing pass between a host and others (none named: all), both ways."""
+        """Cut the links in both directions between a host and ``others`` (default: all other hosts)."""
         if not others:
             return self.inflict("isolate", one)
         pairs = [(one, other) for other in others] + [(other, one) for other in others]
         return self._breakage([number for pair in pairs for number in self._begin("one-way", pair, 0)])
 
     def pause(self, host: str | SimulatedHost) -> FaultHandle:
-        """Stop all programs of a host, as SIGSTOP does; healed, they go on as if nothing had been."""
+        """Pause all programs of a host, like SIGSTOP. Healing resumes them."""
         return self.inflict("pause", host)
 
     def crash(self, host: str | SimulatedHost) -> FaultHandle:
-        """Cut a host's power; healed, its programs begin anew."""
+        """Cut a host's power. Healing restarts its programs."""
         return self.inflict("power-cut", host)
 
     def skew(self, host: str | SimulatedHost, seconds: float) -> FaultHandle:
-        """Set a host's wall clock wrong by so much."""
+        """Offset a host's wall clock by ``seconds``."""
         return self.inflict("clock-skew", host, amount=round(seconds * 1000))
 
     def inflict(self, kind: str, *targets: str | SimulatedHost, amount: int = 0) -> FaultHandle:
-        """Break something now; the kinds are those of ``tercet sim run --faults '?'``."""
+        """Inject a fault now. ``tercet sim run --faults '?'`` lists the kinds."""
         return self._breakage(self._begin(kind, targets, amount))
 
     def _breakage(self, numbers: list[int]) -> FaultHandle:
@@ -216,18 +216,18 @@ class SimulatedWorld:
 
     @property
     def digest(self) -> str:
-        """32 hex digits over everything that happened; equal for equal runs."""
+        """A digest of the run as 32 hex digits. Identical runs have identical digests."""
         return self._sim.engine.digest
 
     def run(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
-        """Run ``await test(world)``; when it returns, the world ends.
+        """Run ``await test(world)`` and return its result. The simulation stops when the test returns.
 
         Raises:
-            TooLong, SimulationStuck, Livelock: the test came to no end.
-            RunawayCall: a state machine call did not return.
-            Escape: something reached for the real machine.
-            NotDeterministic: a state machine of one's own does not do the same on every member.
-            Exception: what the test raised, or a program that nobody waited for, or a member.
+            SimTimeout, SimulationStuck, Livelock: The test did not finish.
+            RunawayCall: A state machine call did not return.
+            Escape: Code accessed the real system.
+            NotDeterministic: A user state machine is nondeterministic.
+            Exception: Raised by the test, a member, or a program that had no waiter.
         """
         try:
             with host_dates(), told_logs(self._tell):
@@ -259,7 +259,7 @@ class SimulatedWorld:
         return result[0]
 
     async def _watched(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
-        """The test; when its own patience ends, the story says what it waited for."""
+        """Run the test. If one of its timeouts expires, add the blocked tasks to the timeline."""
         try:
             return await test(self)
         except (trio.TooSlowError, ExceptionGroup) as error:
@@ -271,7 +271,7 @@ class SimulatedWorld:
 
     def _too_late(self, _: object) -> None:
         places = "\n  ".join(["", *waiting()])
-        self._error = SimTimeout(f"the test had not ended after {self._limit:g} s of virtual time{places}")
+        self._error = SimTimeout(f"the test did not finish within {self._limit:g} s of virtual time{places}")
         self._scope.cancel()
 
     async def _boot(self) -> None:
@@ -293,9 +293,9 @@ class SimulatedWorld:
         self._fail(f"{program.name} on {program.host}", error)
 
     def _fail(self, who: str, error: BaseException) -> None:
-        """End the test with an error that nobody waits for; the first one counts."""
+        """Fail the test with an unhandled error. Only the first one is raised."""
         cause = only_leaf(error)
-        self._tell("", f"{who} ended with {type(cause).__name__}: {cause}")
+        self._tell("", f"{who} failed with {type(cause).__name__}: {cause}")
         if self._error is None:
             self._error = error
             with suppress(TypeError):
@@ -308,7 +308,7 @@ class SimulatedWorld:
             self._recording.note(kind, text)
 
     def _stopped(self, host: Host, task: trio.lowlevel.Task) -> None:
-        self._tell(host.name, f"is stopped in {place_of(task) or task.name}")
+        self._tell(host.name, f"is paused in {place_of(task) or task.name}")
 
     def _tell(self, host: str, text: str) -> None:
         self.happenings.append(TimelineEvent(self.now, host, text))

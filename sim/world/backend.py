@@ -1,9 +1,9 @@
-"""A simulated backend: the ``Backend`` port of ``net.world`` with the same promises about crashes.
+"""Simulated ``net.world.Backend`` with the same crash guarantees as the real one.
 
-The rows hang on the file's inode, so renaming, removing, unsynced folders and power cuts treat a backend
-like any other file. A commit takes a sync's time. At a moment drawn inside of it the new state becomes
-durable, before its caller hears of it; a crash before that moment loses the commit wholly, one after it
-keeps it wholly. A disk that lies forgets at the power cut what it claimed to keep.
+The rows are attached to the file's inode, so renames, removals, unsynced directories and power cuts affect a
+backend like any other file. A commit takes as long as an fsync and becomes durable at a random time within
+that interval, before it returns. It is atomic: a crash before that time loses all of it, and a later crash
+loses none. A lying disk loses acknowledged commits at the next power cut.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class SimBackend:
         self._process = process
         self._disk = disk
         self._inode = inode
-        self._state = inode.state  # as its process knows it: a commit counts once its caller is told
+        self._state = inode.state  # the process's view: a commit is visible once it has returned
         self._closed = False
 
     async def commit(self, changes: Iterable[Change]) -> None:
@@ -111,7 +111,7 @@ class SimBackend:
         return self._inode.in_use()
 
     def readers(self) -> int:
-        return 1  # a state is a value here: views hold nothing
+        return 1  # states are immutable, so views hold no resources
 
     async def defragment(self) -> None:
         state, _, checksum = self._changed(())
@@ -130,12 +130,12 @@ class SimBackend:
         return _View(self._state, self._process)
 
     def _changed(self, changes: Iterable[Change]) -> tuple[State, int, int]:
-        """The state after the changes, how many bytes it grows by, and a checksum for the run's digest."""
+        """Return the state after the changes, its growth in bytes, and a checksum for the run's digest."""
         self._process.disk_operation()
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed")
         state = dict(self._state)
-        own: dict[str, None] = {}  # the buckets that are copied already
+        own: dict[str, None] = {}  # buckets already copied
         growth = checksum = 0
         for bucket, key, value in changes:
             if not 0 < len(key) <= 480:
@@ -155,7 +155,7 @@ class SimBackend:
 
 
 class _Commit:
-    """A commit under way."""
+    """A commit in flight."""
 
     def __init__(
         self, disk: SimDisk, inode: BackendInode, process: Process, state: State, growth: int, checksum: int
@@ -170,13 +170,13 @@ class _Commit:
         self._checksum = checksum
 
     def settle(self, _: object) -> bool:
-        """The moment at which it becomes durable, if its process still lives."""
+        """Make the commit durable if its process is still alive."""
         if self._process.alive:
             self._inode.settle(self._state, durable=not self._disk.lying)
             self._disk.note_commit(self._checksum)
         return False
 
     def complete(self, _: object) -> bool:
-        """The moment at which its caller hears of it."""
+        """Wake the caller of the commit."""
         self.finished = True
         return self.waiter.fire()

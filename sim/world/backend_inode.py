@@ -1,4 +1,4 @@
-"""The rows of a simulated backend: as its process sees them, and as a power cut would leave them."""
+"""The rows of a simulated backend, in their current and durable versions."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from .inode import Inode
 __all__ = ["BackendInode", "Bucket", "State"]
 
 _PAGE_BYTES = 4096
-_ROW_BYTES = 16  # about what a row takes beside key and value
+_ROW_BYTES = 16  # approximate overhead per row
 
 
 class Bucket:
-    """Never changed once it is in a state: commits put a changed copy in its place."""
+    """The rows of one bucket. Copy-on-write: immutable once it is part of a state."""
 
     __slots__ = ("_order", "rows", "used")
 
     def __init__(self, rows: dict[bytes, bytes], used: int) -> None:
         self.rows = rows
         self.used = used  # bytes of all rows
-        self._order: list[bytes] | None = None  # the sorted keys, once somebody asked
+        self._order: list[bytes] | None = None  # sorted keys, computed lazily
 
     def copy(self) -> Bucket:
         return Bucket(self.rows.copy(), self.used)
@@ -38,7 +38,7 @@ class Bucket:
             self.used -= len(key) + len(old) + _ROW_BYTES
 
     def keys(self, start: bytes, end: bytes | None) -> list[bytes]:
-        """The keys from ``start`` to below ``end``, in order."""
+        """Return the sorted keys in [``start``, ``end``)."""
         order = self._order
         if order is None:
             order = self._order = sorted(self.rows)
@@ -49,7 +49,7 @@ State: TypeAlias = dict[str, Bucket]
 
 
 class BackendInode(Inode):
-    """The file: rows as its process sees them, and as they would be after a power cut."""
+    """A backend file: the rows that its process sees, and the rows that would survive a power cut."""
 
     __slots__ = ("durable_state", "high_water", "state")
 
@@ -57,10 +57,10 @@ class BackendInode(Inode):
         super().__init__(number)
         self.state: State = {}
         self.durable_state: State = {}
-        self.high_water = 0  # bytes: the file does not shrink by itself
+        self.high_water = 0  # bytes; the file never shrinks by itself
 
     def settle(self, state: State, *, durable: bool) -> None:
-        """A commit takes effect."""
+        """Apply a commit."""
         self.state = state
         if durable:
             self.durable_state = state
@@ -68,7 +68,7 @@ class BackendInode(Inode):
         self.size = self.high_water
 
     def in_use(self) -> int:
-        """The bytes of all rows, in whole pages."""
+        """Return the size of all rows in bytes, rounded to whole pages."""
         used = sum([bucket.used for bucket in self.state.values()])
         return (used // _PAGE_BYTES + 3) * _PAGE_BYTES
 
@@ -77,4 +77,4 @@ class BackendInode(Inode):
         return mode
 
     def forget_after(self, now: int) -> None:
-        """Commits take effect at once or never: nothing is ahead of time."""
+        """Do nothing: commits apply immediately or never, so there is nothing to roll back."""

@@ -1,8 +1,8 @@
-"""Each host's own idea of time: the ``Clock`` port with skew, rate and jumps.
+"""Per-host clocks: the ``Clock`` port with skew, drift and jumps.
 
-All arithmetic is on integers of nanoseconds. A host's monotonic clock runs at ``rate_ppm`` millionths of
-true time; its wall clock is the monotonic one plus an offset that may jump. Timers wait in local time, so
-a change of rate moves every timer that is pending.
+All arithmetic uses integer nanoseconds. A host's monotonic clock runs at ``rate_ppm`` millionths of true
+time. Its wall clock is the monotonic clock plus an offset that may jump. Timer deadlines are in local time,
+so a rate change reschedules all pending timers.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ class _Timer:
 
     def __init__(self, deadline: int, target: _Fires) -> None:
         self.deadline = deadline  # local ns
-        self.when = 0  # true ns of the entry that counts
+        self.when = 0  # true ns of the valid heap entry
         self.target: _Fires | None = target
 
 
 class HostClock:
-    """The clock chip of one host; survives its processes, starts again with the machine."""
+    """The hardware clock of one host. It outlives the host's processes."""
 
     def __init__(self, engine: Engine, host: Host) -> None:
         self._engine = engine
         self._host = host
         self._true = 0
-        self._local = 1_000_000_000 * (host.index + 1)  # readings of two hosts never mean the same
+        self._local = 1_000_000_000 * (host.index + 1)  # monotonic readings are not comparable across hosts
         self._rate_ppm = _MILLION
         self._offset = _EPOCH - self._local
         self._timers: dict[_Timer, None] = {}
 
     @property
     def rate_ppm(self) -> int:
-        """Millionths of true speed; 1,000,000 is right."""
+        """Clock rate in millionths of true speed; 1,000,000 means no drift."""
         return self._rate_ppm
 
     @rate_ppm.setter
@@ -56,7 +56,7 @@ class HostClock:
         self.set_rate(rate_ppm)
 
     def _now(self) -> int:
-        """True time as the program sees it: the end of the call that blocks it, if one does."""
+        """Return true time as the program sees it: the end of its blocking call, if it is in one."""
         now, stalled = self._engine.now, self._host.stalled_until
         return stalled if stalled > now else now
 
@@ -69,7 +69,7 @@ class HostClock:
         return self.monotonic_ns() + self._offset
 
     def set_rate(self, rate_ppm: int) -> None:
-        """Run at ``rate_ppm`` > 0 from now on; pending timers follow."""
+        """Set the rate to ``rate_ppm`` > 0 and reschedule pending timers."""
         if rate_ppm <= 0:
             raise ValueError(f"need rate_ppm > 0, got {rate_ppm}")
         self._local, self._true = self.monotonic_ns(), self._now()
@@ -78,17 +78,17 @@ class HostClock:
             self._schedule(timer)
 
     def jump(self, nanoseconds: int) -> None:
-        """Move the wall clock, forward or back."""
+        """Step the wall clock forward or backward."""
         self._offset += nanoseconds
 
     def advance(self, nanoseconds: int) -> None:
-        """Move both clocks forward, as when the machine was suspended: timers become due."""
+        """Advance both clocks, as after a suspend. Timers may become due."""
         self._local, self._true = self.monotonic_ns() + max(0, nanoseconds), self._now()
         for timer in self._timers:
             self._schedule(timer)
 
     def correct(self) -> None:
-        """What a time service does in the end: right rate, right wall clock."""
+        """Restore the correct rate and wall time, as a time service eventually would."""
         self.set_rate(_MILLION)
         self._offset = _EPOCH + self._now() - self.monotonic_ns()
 

@@ -1,9 +1,9 @@
-"""Simulated TCP connections: two endpoints and a pipe in each direction.
+"""Simulated TCP connections: two endpoints and one pipe per direction.
 
-The kernel's half lives in ``Pipe`` and goes on while the process is paused: what was sent arrives, is
-acknowledged and waits. Closing sends FIN after the data, or resets the other side when unread data are
-left, as Linux does. A packet for an endpoint that nobody holds any more is answered with a reset. When
-the other side cannot be reached, the sender retransmits with doubling pauses and gives up with ETIMEDOUT.
+``Pipe`` models the kernel and keeps working while the process is paused: data arrives, is acknowledged and is
+buffered. As on Linux, closing sends FIN after the data, or a reset if unread data remains. A packet for a
+closed endpoint triggers a reset. If the peer is unreachable, the sender retransmits with exponential backoff
+and eventually fails with ETIMEDOUT.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from .link import RTO_MAX, RTO_MIN, Link
 
 __all__ = ["GIVE_UP", "Endpoint", "Pipe", "connected_pair"]
 
-CAPACITY = 262_144  # bytes under way and unread, per direction
-GIVE_UP = 15 * SECOND  # without an answer for so long a connection times out
+CAPACITY = 262_144  # maximum bytes in flight or unread, per direction
+GIVE_UP = 15 * SECOND  # a connection times out after this long without an ACK
 _NOTE_DELIVERY = 0x20
 _NOTE_FAILURE = 0x21
-_CHUNK_GAP = 50_000  # ns between the two pieces of a cut delivery
-_PIECES_PER_SECOND = 10  # that come over a link of limited bandwidth
-_PACKET_BYTES = 1460  # no smaller ones are made for that
+_CHUNK_GAP = 50_000  # ns between the two parts of a split delivery
+_PIECES_PER_SECOND = 10  # segments per second on a bandwidth-limited link
+_PACKET_BYTES = 1460  # minimum segment size on such a link
 
 
 class _Segment:
@@ -58,7 +58,7 @@ class Pipe:
         self.sender = sender
         self.receiver = receiver
         self.flight: deque[_Segment] = deque()
-        self.last = 0  # arrival of the newest segment: order is kept
+        self.last = 0  # arrival time of the newest segment, to preserve order
         self.outstanding = 0
         self.starved = False
         self.blocked = False
@@ -78,12 +78,12 @@ class Pipe:
             now = stalled
         flight = self.flight
         self.outstanding += len(data)
-        if rate := self.link.bytes_per_second:  # every byte takes its time, and the first come first
+        if rate := self.link.bytes_per_second:  # split, so that early bytes arrive before later ones
             size = max(_PACKET_BYTES, rate // _PIECES_PER_SECOND)
             for start in range(0, len(data) or 1, size):
                 self._launch(now, data[start : start + size], fin and start + size >= len(data))
         elif flight and not fin and flight[-1].sent == now and not flight[-1].fin:
-            flight[-1].data += data  # written in one turn: one packet train
+            flight[-1].data += data  # coalesce writes made at the same instant
         else:
             self._launch(now, data, fin)
 
@@ -96,7 +96,7 @@ class Pipe:
         self.engine.at(arrival, self._arrive)
 
     def read(self, limit: int) -> bytes:
-        """Take at most ``limit`` bytes off the receiver's buffer and open the window."""
+        """Read at most ``limit`` bytes from the receive buffer and open the window."""
         buffer = self.buffer
         if len(buffer[0]) <= limit and len(buffer) == 1:
             found = buffer.popleft()
@@ -114,18 +114,18 @@ class Pipe:
         return found
 
     def taken_off(self) -> None:
-        """Somebody between the two ends has taken what was sent: the window opens when that leaves room."""
+        """Open the window if there is room, after a proxy has consumed sent data."""
         if self.starved and self.outstanding < CAPACITY:
             self.starved = False
             self.engine.after(self.back.delay(), self._window)
 
     def kill(self) -> None:
-        """Nothing goes through any more; both ends are told elsewhere."""
+        """Drop all traffic. The caller notifies the endpoints."""
         self.dead = True
         self.flight.clear()
 
     def take_back(self, now: int) -> bool:
-        """The sender died at ``now``: what it would have sent later stays unsent; True if a FIN was in it."""
+        """Discard segments sent after ``now``, when the sender died. Return whether they included a FIN."""
         fin = False
         while self.flight and self.flight[-1].sent > now:
             segment = self.flight.pop()
@@ -134,7 +134,7 @@ class Pipe:
         return fin
 
     def orphan(self) -> None:
-        """The sender has lost its power: what is on the wire arrives, nothing is ever sent again."""
+        """Handle power loss at the sender: segments in flight arrive, but nothing is retransmitted."""
         self.take_back(self.engine.now)
         self.orphaned = True
         if self.blocked:
@@ -162,7 +162,7 @@ class Pipe:
         return self._deliver()
 
     def released(self, _: object) -> bool:
-        """The link's clog is gone."""
+        """Resume delivery after the link is unclogged."""
         self.blocked = False
         return self._arrive(None)
 
@@ -189,7 +189,7 @@ class Pipe:
                 receiver.reset_peer()
                 return False
             data = segment.data
-            cut = self.link.cut_point(len(data)) if self.link.chunk_rate else 0
+            cut = self.link.cut_point(len(data)) if self.link.split_rate else 0
             if cut:
                 segment.data, data = data[cut:], data[:cut]
                 segment.arrival = now + _CHUNK_GAP
@@ -218,7 +218,7 @@ class Pipe:
 
 
 class Endpoint(ReceiveLoop):
-    """One end: the ``Connection`` port of a process."""
+    """One end of a connection: the ``Connection`` port of a process."""
 
     def __init__(self, process: Process, address: str, remote: str) -> None:
         self.process = process
@@ -227,8 +227,8 @@ class Endpoint(ReceiveLoop):
         self._error = 0
         self._closed = False
         self._sending_closed = False
-        self.gone = False  # the kernel does not know this connection any more
-        self.overhear: Callable[[bytes], None] | None = None  # gets what is sent, too
+        self.gone = False  # the kernel has dropped the connection
+        self.overhear: Callable[[bytes], None] | None = None  # receives a copy of all sent data
         self._receiving = False
         self._sending = False
         self._in: Pipe
@@ -242,7 +242,7 @@ class Endpoint(ReceiveLoop):
 
     @property
     def readable(self) -> bool:
-        """``receive`` would return or raise at once."""
+        """Whether ``receive`` would return or raise immediately."""
         return bool(self._in.buffer) or self._in.eof or bool(self._error)
 
     # -- the port ---------------------------------------------------------------------------------
@@ -281,7 +281,7 @@ class Endpoint(ReceiveLoop):
             sent += self.try_send(data[sent:])
 
     async def wait_writable(self) -> None:
-        """Wait until ``try_send`` would take something, or fail."""
+        """Wait until ``try_send`` would accept data or raise."""
         await trio.lowlevel.checkpoint()
         out = self._out
         while out.outstanding >= CAPACITY and not (self._closed or self._error):
@@ -330,11 +330,11 @@ class Endpoint(ReceiveLoop):
         self._out = outgoing
 
     def cut(self, reset: bool, silent: bool = False) -> None:
-        """Close this end for good.
+        """Close this end permanently.
 
         Args:
-            reset: the other side gets a reset instead of the rest of the data and FIN.
-            silent: the other side hears nothing until it sends (a power cut).
+            reset: Send a reset instead of the remaining data and FIN.
+            silent: Do not notify the peer until it sends something, as after a power cut.
         """
         self._forget()
         if self._error:
@@ -353,11 +353,11 @@ class Endpoint(ReceiveLoop):
                 self._out.send(b"", fin=True)
 
     def fail(self, code: int) -> bool:
-        """The connection broke with errno ``code``; True when that woke a task."""
+        """Fail the connection with errno ``code``. Return whether a task was woken."""
         if self._error or self._closed:
             return False
         self._error = code
-        self.gone = True  # what was received before stays readable, as on Linux
+        self.gone = True  # data already received stays readable, as on Linux
         self._out.kill()
         self.process.host.engine.note(_NOTE_FAILURE, self.process.host.index, code)
         self.process.sockets.pop(self._handle, None)
@@ -365,7 +365,7 @@ class Endpoint(ReceiveLoop):
         return self._out.writer.fire() or woke
 
     def reset_peer(self) -> None:
-        """Send a reset to the other side; it gets lost when the link is cut."""
+        """Send a reset to the peer. It is lost if the link is cut."""
         link = self._out.link
         if not link.source.up:
             return
@@ -397,7 +397,7 @@ class Endpoint(ReceiveLoop):
 def connected_pair(
     engine: Engine, forth: Link, back: Link, client: Process, server: Process, addresses: tuple[str, str]
 ) -> tuple[Endpoint, Endpoint]:
-    """A connection between two processes, established in both kernels."""
+    """Return both endpoints of an established connection between two processes."""
     near = Endpoint(client, addresses[0], addresses[1])
     far = Endpoint(server, addresses[1], addresses[0])
     proxy = forth.proxy

@@ -1,15 +1,15 @@
-"""A simulated disk and its file system: the ``Disk`` port with loss, errors and delay.
+"""A simulated disk and file system with data loss, I/O errors and latency.
 
-``SimDisk`` belongs to the host and outlives processes. A directory entry becomes durable with ``sync_dir``
-of its folder, independent of the file's bytes; ``make_dirs`` is durable at once (file systems order it
-before anything inside). ``disk_port`` is what one process sees.
+``SimDisk`` belongs to the host and outlives its processes; ``disk_port`` is one process's view of it. A
+directory entry becomes durable on ``sync_dir`` of its directory, independently of the file's contents.
+``make_dirs`` is durable immediately, because file systems order it before any entry inside.
 
-A ``sync`` makes durable what was written before it was called, once its latency has passed; a power cut in
-between may keep any part. A disk that lies answers a sync and does nothing.
+``sync`` makes earlier writes durable once its latency has passed. A power cut before then may preserve any
+subset of them. A lying disk acknowledges a sync without persisting anything.
 
-A sync in place blocks the program, which is simulated ahead of the engine's time meanwhile. So what it did to
-the disk has its own time, and becomes durable at that time, not before: a crash in between hits it as it hits
-any other sync, and takes back what the program would have done afterwards.
+During a blocking sync, the program is simulated ahead of the engine's time. Each of its disk operations
+therefore carries a timestamp and does not become durable before then. A crash in between interrupts the sync
+like any other and rolls back the program's later operations.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ __all__ = ["CUT_MODES", "SimDisk"]
 _NOTE_WRITE = 0x10
 _NOTE_SYNC = 0x11
 _NOTE_COMMIT = 0x12
-#: What a power cut may do to what is not synced, file by file.
+#: The possible effects of a power cut on each file's unsynced writes.
 CUT_MODES = ("lose", "keep", "prefix", "scatter")
 
 
 class _Change(NamedTuple):
-    """Of the name space: "link" path to inode, "unlink" path, or "rename" old + NUL + new."""
+    """A namespace change: "link" a path to an inode, "unlink" a path, or "rename" old + NUL + new."""
 
-    number: int  # from 1 on
+    number: int  # starts at 1
     at: int  # virtual ns
     kind: str
     path: str
@@ -49,7 +49,7 @@ class _Change(NamedTuple):
 
 
 class _Promise:
-    """Something that is durable at ``due``, when the call that blocks its process since ``begun`` is over."""
+    """A write that becomes durable at ``due``, the end of a blocking call that started at ``begun``."""
 
     __slots__ = ("begun", "due", "keep")
 
@@ -60,7 +60,8 @@ class _Promise:
 class SimDisk:
     """The disk of one host. Faults are fields that may be set at any time.
 
-    ``error_rate``: probability of EIO per write, read and sync. ``capacity``: bytes, None without limit.
+    ``error_rate`` is the probability of EIO per write, read and sync. ``capacity`` is in bytes; None means
+    unlimited.
     """
 
     def __init__(self, engine: Engine, host: Host) -> None:
@@ -72,34 +73,34 @@ class SimDisk:
         self.error_rate = 0.0
         self.capacity: int | None = None
         self.lying = False
-        self.misreads = 0  # so many of the next reads of a file have a wrong bit
-        self.torn = False  # the next power cut leaves a part of the last write
+        self.misreads = 0  # number of upcoming file reads that return a flipped bit
+        self.torn = False  # the next power cut tears the last write
         self.folders: dict[str, None] = {"/": None}
         self.files: dict[str, Inode] = {}
         self.syncs = 0
-        self.busy_until = 0  # when all syncs that were begun are over, virtual ns
-        #: Called when other files than before would be there after a power cut.
+        self.busy_until = 0  # when all started syncs complete, in virtual ns
+        #: Called when the set of durable directory entries changes.
         self.on_names: Callable[[], None] | None = None
         #: Called when a file is about to be synced.
         self.on_sync: Callable[[], None] | None = None
         self._durable_files: dict[str, Inode] = {}
         self._changes: list[_Change] = []
-        self._changed = 0  # changes of the name space ever
+        self._changed = 0  # total number of namespace changes
         self._promises: dict[_Promise, None] = {}
         self._inodes = 0
-        self._power = 0  # power cuts so far: a sync that began before one never completes
+        self._power = 0  # number of power cuts; a sync started before one never completes
 
     def used(self) -> int:
-        """Bytes taken by all files."""
+        """Return the total size of all files in bytes."""
         return sum(inode.size for inode in self.files.values())
 
     def durable_file(self, path: str) -> Inode | None:
-        """The file that a power cut would leave at ``path``; its contents may still lack what is unsynced."""
-        self._keep_until(self.engine.now)  # the program may go on in the very moment
+        """Return the inode that is durably linked at ``path``, or None. It may have unsynced writes."""
+        self._keep_until(self.engine.now)  # the program may resume at this same instant
         return self._durable_files.get(path)
 
     def durable_folder(self, folder: str, ending: str) -> list[tuple[str, Inode]]:
-        """The files that a power cut would leave in a folder, by name, of those whose names end so."""
+        """Return the durably linked files in a directory whose names end in ``ending``, sorted by name."""
         prefix = f"{folder}/"
         found = [
             (path.removeprefix(prefix), inode)
@@ -109,7 +110,7 @@ class SimDisk:
         return sorted(entry for entry in found if "/" not in entry[0])
 
     def names(self, *, synced: bool) -> dict[str, Inode]:
-        """All files by path: as a power cut may leave them, with the names that are not synced or without."""
+        """Return all files by path, counting only durable directory entries if ``synced`` is true."""
         return self._durable_files if synced else self.files
 
     def new_inode(self) -> Inode:
@@ -121,18 +122,18 @@ class SimDisk:
         return BackendInode(self._inodes)
 
     def program_now(self) -> int:
-        """When an operation of the program happens: after the call that blocks it, if one does."""
+        """Return the time of the program's next operation: the end of its blocking call, if it is in one."""
         return max(self.engine.now, self.host.stalled_until)
 
     def change(self, kind: str, path: str, inode: Inode | None = None) -> None:
-        """Change the name space as the cache sees it; durable with ``commit_folder``."""
+        """Change the cached namespace. ``commit_folder`` makes the change durable."""
         self._changed += 1
         change = _Change(self._changed, self.program_now(), kind, path, inode)
         _rename_or_link(self.files, change)
         self._changes.append(change)
 
     def commit_folder(self, folder: str) -> None:
-        """Make the changes of one folder so far durable."""
+        """Make all earlier changes to a directory durable."""
         now = self.program_now()
         if now == self.engine.now:
             self._commit_changes(folder, self._changed)
@@ -151,7 +152,7 @@ class SimDisk:
             self.on_names()
 
     def promise(self, begun: int, due: int, keep: Callable[[], None]) -> None:
-        """Call ``keep`` at ``due``; not if the power is cut before, or the program died before ``begun``."""
+        """Call ``keep`` at ``due``, unless the power is cut first or the program dies before ``begun``."""
         promise = _Promise(begun, due, keep)
         self._promises[promise] = None
         self.engine.at(due, self._keep, promise)
@@ -168,7 +169,7 @@ class SimDisk:
                 self._keep(promise)
 
     def die_at(self, now: int) -> None:
-        """The program died at ``now``: what it would have done later is taken back."""
+        """Roll back the operations that the program made after ``now``, when it died."""
         self._keep_until(now)
         for promise in list(self._promises):
             if promise.begun > now:
@@ -182,8 +183,9 @@ class SimDisk:
             self.files[path].forget_after(now)
 
     def power_cut(self, mode: str | None = None) -> str:
-        """Lose what is not durable. ``mode``: lose, keep, prefix, scatter, tear; None draws one of
-        the first four."""
+        """Lose unsynced data. ``mode`` is lose, keep, prefix, scatter or tear; None picks one of the first
+        four.
+        """
         chosen = "tear" if self.torn else mode or CUT_MODES[self.rng.randrange(4)]
         self._power += 1
         self._promises.clear()
@@ -202,7 +204,7 @@ class SimDisk:
         return chosen
 
     def wipe(self) -> None:
-        """A new, empty disk."""
+        """Replace the disk with an empty one."""
         self.host.count("disk.wiped")
         self._power += 1
         self._promises.clear()
@@ -210,7 +212,7 @@ class SimDisk:
         self.files.clear()
         self._durable_files.clear()
         self.folders = {"/": None}
-        self.on_names = self.on_sync = None  # for who knew the old one
+        self.on_names = self.on_sync = None  # these observed the old disk
 
     def check_space(self, growth: int) -> None:
         if self.capacity is not None and growth > 0 and self.used() + growth > self.capacity:
@@ -218,7 +220,7 @@ class SimDisk:
             raise OSError(errno.ENOSPC, "No space left on device")
 
     def misread(self, data: bytes) -> bytes:
-        """What a read returns instead of ``data``: a bit is wrong."""
+        """Return ``data`` with one random bit flipped."""
         self.misreads -= 1
         self.host.count("disk.misread")
         bit = self.rng.randrange(8 * len(data))
@@ -237,20 +239,21 @@ class SimDisk:
         return OSError(errno.EIO, "Input/output error")
 
     def sync_delay(self) -> int:
-        """A sync begins: draw how long it takes, in ns."""
+        """Start a sync and return its random latency in ns."""
         base = self.sync_latency_ns * self.slow_factor
         delay = base // 2 + self.rng.randrange(base + 1)
         self.busy_until = max(self.busy_until, self.program_now() + delay)
         return delay
 
     async def sync(self, inode: Inode, process: Process) -> None:
-        """Wait for a sync's latency, then make durable what was written before the call."""
+        """Wait for the sync latency, then make the writes that preceded the call durable."""
         if self.on_sync is not None:
             self.on_sync()
         problem = self._draw_error()
         job = _Sync(self, inode, process, fails=problem is not None)
         done = job.begun + self.sync_delay()
-        if self.host.is_due("sync"):  # the worst moment: whoever did not wait has been heard by now
+        # worst case: any message that did not wait for the sync has been delivered
+        if self.host.is_due("sync"):
             self._crash_later(done - 1)
         self.engine.at(done, job.complete)
         while not job.finished:
@@ -270,7 +273,7 @@ class SimDisk:
             await waiter.wait()
 
     def sync_in_place(self, inode: Inode, process: Process) -> None:
-        """A sync that blocks the program's loop: the program goes on as if the latency had passed."""
+        """Perform a blocking sync: the program continues as if the latency had passed."""
         if self.on_sync is not None:
             self.on_sync()
         self.check_error()
@@ -280,17 +283,17 @@ class SimDisk:
         self.block(partial(self._complete, inode, inode.written))
 
     def _give_up(self, inode: Inode, begun: int) -> None:
-        """A sync that began then has failed."""
+        """Handle the failure of a sync that started at ``begun``."""
         inode.give_up(begun, seen=self.rng.random() < 0.5)
 
     def block(self, keep: Callable[[], None]) -> None:
-        """Block the program's loop for the time of a sync; ``keep`` makes durable what it waits for."""
+        """Block the program's event loop for one sync, at the end of which ``keep`` persists the data."""
         begun, delay = self.program_now(), self.sync_delay()
-        self.promise(begun, begun + delay, keep)  # due before the program goes on
+        self.promise(begun, begun + delay, keep)  # due before the program resumes
         self.host.stall(delay)
 
     async def commit(self, job: Commit) -> None:
-        """Wait for a backend's commit, which becomes durable at some moment on the way."""
+        """Wait for a backend commit, which becomes durable at a random time before it returns."""
         self.check_error()
         self.check_space(job.growth)
         start, delay = self.program_now(), self.sync_delay()
@@ -304,16 +307,16 @@ class SimDisk:
         self.check_error()
 
     def note_write(self, offset: int, data: bytes) -> None:
-        """A process has written into a file."""
+        """Add a file write to the run's digest."""
         self.engine.note(_NOTE_WRITE, self.host.index, offset << 32 ^ crc32(data))
 
     def note_commit(self, checksum: int) -> None:
-        """A backend's commit is durable."""
+        """Add a durable backend commit to the run's digest."""
         self.syncs += 1
         self.engine.note(_NOTE_COMMIT, self.host.index, checksum)
 
     def _crash_later(self, when: int) -> None:
-        self.host.arm("sync", 0)  # until then the fault may be over
+        self.host.arm("sync", 0)  # the fault may be healed before then
         self.engine.at(when, self._crash_in_sync, self._power)
 
     def _crash_in_sync(self, power: int) -> None:
@@ -328,7 +331,7 @@ class SimDisk:
 
 
 class Commit(Protocol):
-    """A backend's commit under way."""
+    """A backend commit in flight."""
 
     waiter: Waiter
     finished: bool

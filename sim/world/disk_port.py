@@ -1,6 +1,6 @@
-"""A simulated disk as one process sees it: files, folders, locks and backends; the ``Disk`` port.
+"""The ``Disk`` port: one process's view of a simulated disk (files, directories, locks and backends).
 
-Every operation counts as one of its process, which may crash at it, and may fail as the disk is told to.
+Every operation is a possible crash point for the process and is subject to the disk's injected faults.
 """
 
 from __future__ import annotations
@@ -226,5 +226,5 @@ class DiskPort:
 
 
 def _absolute(path: str) -> str:
-    """Names in the world are absolute; a relative one is taken from the root."""
+    """Normalize a path, resolving a relative one against the root."""
     return posixpath.normpath("/" + path.lstrip("/"))

@@ -1,12 +1,12 @@
-"""A simulated machine and the processes that live and die on it.
+"""Simulated hosts and their processes.
 
-A ``Host`` is what survives a process: its disk, its clock, its address, the kernel's half of connections.
-A ``Process`` is one incarnation of a program on it. Every handle that a program holds (files, connections,
-listeners, timers) knows its process, and does nothing for it once it is dead but raise ``ProcessDied``; so
-nothing that a dying program does in its last ``finally`` blocks can touch the world.
+A ``Host`` holds the state that outlives a process: disk, clock, address and the kernel side of connections. A
+``Process`` is one incarnation of a program on a host. Every handle (file, connection, listener, timer)
+belongs to a process and raises ``ProcessDied`` once that process is dead, so the ``finally`` blocks of a
+killed program cannot affect the world.
 
-A paused host keeps what its kernel received, but the wake-ups of its tasks wait until it resumes. The same
-happens for a moment when a program blocks its own loop, as with a sync in place.
+A paused host buffers incoming data but defers task wakeups until it resumes. The same happens briefly while a
+program blocks its event loop, e.g. in a blocking sync.
 """
 
 from __future__ import annotations
@@ -36,84 +36,84 @@ __all__ = [
 ]
 
 
-#: The process that the running task belongs to: for third-party code, which carries no ``World`` about.
+#: The process of the current task, for third-party code that has no ``World``.
 CURRENT_PROCESS: ContextVar[Process] = ContextVar("current_process")
 
 
 _KEPT_LINES: Final = 1000
-#: What a program tells: when (ns of the run), level, message, fields.
+#: A log record: (virtual ns, level, message, fields).
 LogLine: TypeAlias = tuple[int, str, str, Mapping[str, object]]
 
 
 class ProcessDied(BaseException):
-    """Raised in a program whose process is already dead; never to be caught by it."""
+    """Raised in a program whose process is dead. The program must not catch it."""
 
 
 class DeferredWakeup(Protocol):
-    """A wake-up that a paused host keeps for later."""
+    """A wakeup that a paused host defers."""
 
     def fire(self) -> bool:
-        """Do it; False when it made nothing runnable."""
+        """Deliver the wakeup. Return False if no task became runnable."""
 
 
 class Socket(Protocol):
-    """What a process leaves behind in the kernel."""
+    """A kernel socket that must be cleaned up when its process exits."""
 
     def cut(self, reset: bool, silent: bool = False) -> None:
-        """Close it for good; ``reset`` and ``silent`` say what the other side hears."""
+        """Close the socket permanently. ``reset`` and ``silent`` determine what the peer observes."""
 
 
 class Host:
-    """One machine. ``index`` from 0 gives the address 10.0.0.(index + 1)."""
+    """A simulated host. ``index`` starts at 0 and gives the address 10.0.0.(index + 1)."""
 
     def __init__(self, engine: Engine, name: str, index: int) -> None:
         self.engine = engine
         self.name = name
         self.index = index
         self.address = f"10.0.{(index + 1) >> 8}.{(index + 1) & 255}"
-        self.up = True  # False: powered off, answers nothing
+        self.up = True  # False: powered off and unreachable
         self.paused = False
-        self.stalled_until = 0  # virtual ns: something blocks the program's loop till then
-        self.blocked = False  # paused or stalled: wake-ups wait
-        self.step_ns = 0  # a throttled CPU: every wake-up of a task takes so long
-        self.stalls: Mapping[str, int] = {}  # how long the program stands still at a named point, in ns
-        self.in_service = True  # False: only who repairs the machine starts its program
-        self.refuses = False  # connection attempts are answered with a reset
+        self.stalled_until = 0  # the program's event loop is blocked until then, in virtual ns
+        self.blocked = False  # paused or stalled: wakeups are deferred
+        self.step_ns = 0  # CPU throttling: the cost of each task wakeup
+        self.stalls: Mapping[str, int] = {}  # stall duration by failpoint, in ns
+        self.in_service = True  # False: only the fault atlas may start the program
+        self.refuses = False  # connection attempts are reset
         self.process: Process | None = None
         self.incarnations = 0
         self.next_port = 32_768
         self.disk_operations = 0
         self.network_operations = 0
         self.points: dict[str, int] = {}
-        self.lines: deque[LogLine] = deque(maxlen=_KEPT_LINES)  # the newest of all its programs
+        self.lines: deque[LogLine] = deque(maxlen=_KEPT_LINES)  # most recent log lines of all incarnations
         self._held: dict[DeferredWakeup, None] = {}
-        #: Called when an armed crash point is reached; kills the present process.
+        #: Called when an armed crash point is reached; kills the current process.
         self.on_crash_point: Callable[[Host, str], None] | None = None
         self._armed: dict[str, int] = {}
-        #: Called with the name of each point that is not passed all the time.
+        #: Called with the name of each rare failpoint that is hit.
         self.on_rare_point: Callable[[str], None] | None = None
 
     def count(self, point: str) -> None:
-        """The program, or what a fault did to it, came by a named point."""
+        """Count a hit of a failpoint or coverage mark."""
         self.points[point] = self.points.get(point, 0) + 1
 
     def hold(self, waiter: DeferredWakeup) -> None:
-        """Fire ``waiter`` when the host is not blocked any more; once, however often it was held."""
+        """Defer ``waiter`` until the host is unblocked. It fires once, even if it is deferred repeatedly."""
         self._held[waiter] = None
 
     def pause(self) -> None:
         self.paused = self.blocked = True
 
     def resume(self) -> None:
-        """Fire everything that came meanwhile, in order."""
+        """Unpause the host and deliver the deferred wakeups in order."""
         self.paused = False
         self._unblock(None)
 
     def stall(self, nanoseconds: int) -> None:
-        """The running task blocks the program's loop for so long: what it does from now on happens after.
+        """Simulate the current task blocking the event loop for ``nanoseconds``.
 
-        Virtual time cannot pass inside a call, so the host is ahead of it until then: its clock shows the
-        end of the stall, and what it sends leaves then.
+        Virtual time cannot advance inside a call, so the host runs ahead of it: its clock shows the end of
+        the stall, and its messages are sent at that time.
         """
         self.blocked = True
         self.stalled_until = max(self.engine.now, self.stalled_until) + nanoseconds
@@ -125,43 +125,44 @@ class Host:
         self.blocked = False
         held, self._held = self._held, {}
         woke = False
-        for waiter in held:  # one that stalls the host again sends the rest back to wait
+        for waiter in held:  # if one stalls the host again, the rest are deferred again
             woke = waiter.fire() or woke
         return woke
 
     def forget_held(self) -> None:
-        """Nobody waits any more: the program is dead."""
+        """Discard deferred wakeups after the program has died."""
         self._held.clear()
         self.paused = self.blocked = False
         self.stalled_until = 0
 
     def arm(self, operation: str, count: int) -> None:
-        """Crash at the ``count``-th (from 1, from now on) operation; 0: whoever arms it sees to that.
+        """Arm a crash at the ``count``-th operation from now (1-based). With 0, the caller triggers the
+        crash.
 
-        ``disk`` or ``network``: before it takes effect; ``sync``: just before it completes; ``point``: at
-        any named point of the program, or at that name only. ``step``: pause before a task runs on
-        (``sim.testbed.scheduler_hook``).
+        ``disk`` and ``network`` crash before the operation takes effect, and ``sync`` just before it
+        completes. ``point`` crashes at any failpoint, and a failpoint's name only at that one. ``step``
+        pauses the host before a task runs (``sim.testbed.scheduler_hook``).
         """
         self._armed[operation] = count
 
     def is_armed(self, operation: str) -> bool:
-        """A crash waits for such an operation."""
+        """Return whether a crash is armed for this kind of operation."""
         return operation in self._armed
 
     def disarm(self, operation: str | None = None) -> None:
-        """Take back the crash that waits for an operation; None: all of them."""
+        """Disarm the crash for one kind of operation, or all crashes if None."""
         if operation is None:
             self._armed.clear()
         else:
             self._armed.pop(operation, None)
 
     def reached(self, operation: str) -> None:
-        """Count one operation; the armed crash happens before it takes effect."""
+        """Count an operation, and crash before it takes effect if a crash is due."""
         if self.is_due(operation):
             self.crash_at(operation)
 
     def is_due(self, operation: str) -> bool:
-        """Count one operation; True when it is the one that a crash was armed for."""
+        """Count an operation and return whether the armed crash is due."""
         left = self._armed.get(operation, 0)
         if left > 1:
             self._armed[operation] = left - 1
@@ -170,7 +171,7 @@ class Host:
         return left == 1
 
     def crash_at(self, operation: str) -> None:
-        """The armed crash happens now."""
+        """Trigger the armed crash."""
         if self.on_crash_point is not None:
             self.on_crash_point(self, operation)
 
@@ -184,12 +185,12 @@ class Process:
         self.alive = True
         self.scope = trio.CancelScope()
         self.done = trio.Event()
-        self.error: BaseException | None = None  # what it ended with, unless it was killed
-        self.ended: int | None = None  # when it was killed, virtual ns: what it would do later never happens
-        #: Open handles with a ``cut(reset)`` method, by a number that only grows (a set would have no order).
+        self.error: BaseException | None = None  # the exception it exited with, unless it was killed
+        self.ended: int | None = None  # time of the kill in virtual ns; later operations are rolled back
+        #: Open handles with a ``cut(reset)`` method, by increasing number (a set would be unordered).
         self.sockets: dict[int, Socket] = {}
         self.locks: dict[str, object] = {}
-        #: Where its tasks wait now: they must all learn of its death, shielded ones, too.
+        #: Active waiters. All of them must be woken when the process dies, even in shielded scopes.
         self.waiting: dict[Waiter, None] = {}
         self._handles = 0
         #: The task that owns this process's Raft core; None until a core starts.
@@ -197,7 +198,7 @@ class Process:
         self.in_disk_thread = False  # a job of ``Disk.offload`` is running
 
     def die(self) -> None:
-        """Make every handle inert and wake whoever waits with ``ProcessDied``."""
+        """Invalidate all handles and wake all waiters with ``ProcessDied``."""
         self.alive = False
         for waiter in list(self.waiting):
             waiter.die()
@@ -207,12 +208,12 @@ class Process:
         return self._handles
 
     def check(self) -> None:
-        """Raise ``ProcessDied`` in a dead process."""
+        """Raise ``ProcessDied`` if the process is dead."""
         if not self.alive:
             raise ProcessDied(self.host.name)
 
     def disk_operation(self) -> None:
-        """To be called before every operation on the disk."""
+        """Count a disk operation and check for a crash. Call this before every disk operation."""
         host = self.host
         host.disk_operations += 1
         if host._armed:
@@ -233,7 +234,7 @@ class Process:
         self.disk_operation()
 
     def network_operation(self) -> None:
-        """To be called before every operation on the network."""
+        """Count a network operation and check for a crash. Call this before every network operation."""
         host = self.host
         host.network_operations += 1
         if host._armed:
@@ -243,7 +244,7 @@ class Process:
 
 
 class Waiter:
-    """One place where a task of a process waits for the world. Wake-ups may be spurious: wait in a loop."""
+    """Parks one task of a process until a simulated event. Wakeups may be spurious, so wait in a loop."""
 
     __slots__ = ("_process", "_task")
 
@@ -252,7 +253,7 @@ class Waiter:
         self._task: trio.lowlevel.Task | None = None
 
     async def wait(self) -> None:
-        """Sleep until ``fire``; to be cancelled freely. Raises ``ProcessDied`` when the process dies."""
+        """Wait for ``fire``. Safe to cancel. Raise ``ProcessDied`` if the process dies."""
         self._task = trio.lowlevel.current_task()
         waiting = self._process.waiting
         waiting[self] = None
@@ -262,7 +263,7 @@ class Waiter:
             waiting.pop(self, None)
 
     def fire(self) -> bool:
-        """Wake the task, or keep that for later while the host is paused; False when nobody waits."""
+        """Wake the task, or defer the wakeup if the host is blocked. Return whether a task was woken."""
         task = self._task
         if task is None:
             return False
@@ -277,11 +278,11 @@ class Waiter:
         return True
 
     def die(self) -> None:
-        """Make ``wait`` raise: its process is dead."""
+        """Make ``wait`` raise ``ProcessDied``."""
         task, self._task = self._task, None
         if task is not None:
             trio.lowlevel.reschedule(task, outcome.Error(ProcessDied(self._process.host.name)))
 
     def _abort(self, _: object) -> trio.lowlevel.Abort:
-        self._task = None  # touches nothing but itself: the order of aborts is not ours
+        self._task = None  # no other side effects: the order of aborts is nondeterministic
         return trio.lowlevel.Abort.SUCCEEDED

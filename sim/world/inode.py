@@ -1,13 +1,14 @@
-"""One simulated file: what the page cache says, and what would be there after a power cut.
+"""A simulated file: its page cache contents and its durable contents.
 
-Writes change the cache at once and are remembered as operations; ``commit`` applies the oldest of them to
-the durable bytes. A power cut keeps what it draws of the rest: nothing, everything, a prefix whose last
-write is torn at a sector, or any sectors at all, as a real disk with a volatile cache may.
+A write updates the cache immediately and is queued as a pending operation; ``commit`` applies the oldest
+pending operations to the durable bytes. As on a real disk with a volatile cache, a power cut preserves a
+random part of the rest: nothing, everything, a prefix whose last write is torn at a sector boundary, or an
+arbitrary set of sectors.
 
-Every operation has the time at which it happens. A program that blocks (a sync in place) is simulated ahead
-of time; if it dies while it blocks, what it would have done afterwards is taken back.
+Every operation has a timestamp. A program in a blocking sync is simulated ahead of time; if it dies during
+the sync, its later operations are rolled back.
 
-Bytes beyond what was ever written are zeros and take no memory, so preallocated files cost nothing.
+Bytes that were never written are zeros and use no memory, so preallocation is free.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _Operation: TypeAlias = tuple[int, bytes | None]
 
 
 class Inode:
-    """A file's contents. ``number`` grows with creation."""
+    """A file's contents. ``number`` increases in creation order."""
 
     __slots__ = ("_committed", "_durable", "_durable_size", "_pending", "_times", "data", "number", "size")
 
@@ -36,13 +37,13 @@ class Inode:
         self._durable = bytearray()
         self._durable_size = 0
         self._pending: list[_Operation] = []
-        self._times: list[int] = []  # of the pending operations, never falling
-        self._committed = 0  # operations ever made durable
+        self._times: list[int] = []  # timestamps of the pending operations, non-decreasing
+        self._committed = 0  # total number of operations made durable
 
     # -- the page cache ---------------------------------------------------------------------------
 
     def write(self, offset: int, data: bytes, at: int = 0) -> None:
-        """Write; it happens ``at`` virtual ns, now or when the program goes on."""
+        """Write to the cache at virtual time ``at`` (ns): now, or when the program unblocks."""
         _put(self.data, offset, data)
         self.size = max(self.size, offset + len(data))
         self._pending.append((offset, bytes(data)))
@@ -55,7 +56,7 @@ class Inode:
         self._times.append(at)
 
     def forget_after(self, now: int) -> None:
-        """The program died at ``now``: what it would have done later has not happened."""
+        """Roll back the operations after ``now``, when the program died."""
         happened = bisect_right(self._times, now)
         if happened == len(self._times):
             return
@@ -70,9 +71,9 @@ class Inode:
                 self.size = max(self.size, offset + len(data))
 
     def give_up(self, begun: int, *, seen: bool) -> None:
-        """A sync has failed: what was written at ``begun`` or later will not become durable by another one.
+        """Handle a failed sync: no later sync will persist the writes made at or after ``begun``.
 
-        ``seen``: the cache has it still, as with most file systems of Linux.
+        If ``seen`` is true, the data stays in the cache, as on most Linux file systems.
         """
         data, size = bytearray(self.data), self.size
         self.forget_after(begun - 1)
@@ -88,7 +89,7 @@ class Inode:
 
     @property
     def written(self) -> int:
-        """A mark: the number of operations so far."""
+        """The number of operations so far, for use as a ``commit`` mark."""
         return self._committed + len(self._pending)
 
     @property
@@ -96,7 +97,9 @@ class Inode:
         return bool(self._pending)
 
     def durable_bytes(self) -> bytes:
-        """What a power cut would leave if it lost all that it may; zeros at the end may be missing."""
+        """Return the contents after a power cut that loses all unsynced data. Trailing zeros may be
+        omitted.
+        """
         return bytes(self._durable)
 
     def commit(self, mark: int) -> None:
@@ -110,7 +113,7 @@ class Inode:
         self._committed += count
 
     def after_power_cut(self, mode: str, rng: random.Random) -> bytes:
-        """What could be read if the power went now, in one of the ways of ``power_cut``; nothing changes."""
+        """Return the contents after a hypothetical ``power_cut``, without changing the file."""
         copy = Inode(self.number)
         copy._durable, copy._durable_size = bytearray(self._durable), self._durable_size
         copy._pending = list(self._pending)
@@ -118,9 +121,9 @@ class Inode:
         return copy.read(0, copy.size)
 
     def power_cut(self, mode: str, rng: random.Random) -> str:
-        """Lose what was not durable. ``mode`` is lose, keep, prefix, scatter or tear; returns what happened.
+        """Lose unsynced data and return the mode applied. ``mode`` is lose, keep, prefix, scatter or tear.
 
-        "tear" keeps all but some sectors of the last write; nothing of it is torn when it has only one.
+        "tear" keeps everything except some sectors of the last write. A single-sector write cannot be torn.
         """
         pending, self._pending = self._pending, []
         self._times.clear()
@@ -182,16 +185,16 @@ class Inode:
             _put(self._durable, offset, data)
             self._durable_size = max(self._durable_size, offset + len(data))
 
-    # -- damage -----------------------------------------------------------------------------------
+    # -- corruption -------------------------------------------------------------------------------
 
     def flip(self, bit: int) -> None:
-        """Bit rot: flip one bit of what is stored, in the cache and on the platter."""
+        """Simulate bit rot: flip one bit in both the cache and the durable contents."""
         for store in (self.data, self._durable):
             if bit // 8 < len(store):
                 store[bit // 8] ^= 1 << bit % 8
 
     def cut_tail(self, count: int) -> None:
-        """Lose the last ``count`` bytes of the file for good."""
+        """Durably truncate the last ``count`` bytes of the file."""
         self.commit(self.written)
         self.resize(max(0, self.size - count))
         self.commit(self.written)

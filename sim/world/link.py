@@ -1,9 +1,9 @@
-"""The way from one host to another: delay, loss, bandwidth, cuts and clogs.
+"""A directed link between two hosts, with latency, loss, bandwidth limits, cuts and clogs.
 
-A link is directed. TCP hides loss, so a lost segment here is a late one (a retransmission timeout, doubled
-for each further loss). ``cut`` and ``clogged`` count the faults that are on, so that overlapping faults do
-not end each other. A cut drops: what was sent meanwhile comes with a later retransmission, or never when
-the connection times out first. A clog holds: everything comes at once when it is released.
+TCP hides loss, so a lost segment is modeled as a late one: one retransmission timeout, doubled for each
+further loss. ``cut`` and ``clogged`` count active faults, so healing one does not end an overlapping one. A
+cut drops data, which arrives with a later retransmission unless the connection times out first. A clog (as in
+FoundationDB) buffers data and delivers it in a burst when released.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["RTO_MAX", "RTO_MIN", "Link"]
 RTO_MIN = SECOND // 5
 RTO_MAX = 3 * SECOND
 _LOOPBACK = 20_000
-_QUEUE = SECOND  # how long the queue before a link of limited bandwidth is
+_QUEUE = SECOND  # maximum queueing delay of a bandwidth-limited link
 
 
 class _Waiting(Protocol):
@@ -34,7 +34,6 @@ class Link:
         "_rng",
         "_waiting",
         "bytes_per_second",
-        "chunk_rate",
         "clogged",
         "cut",
         "extra_jitter",
@@ -45,6 +44,7 @@ class Link:
         "loss",
         "proxy",
         "source",
+        "split_rate",
         "target",
     )  # fmt: skip
 
@@ -58,33 +58,31 @@ class Link:
         self.jitter = 0 if local else self.latency // 2
         self.extra_latency = 0
         self.extra_jitter = 0
-        self.loss = 0.0  # probability that a segment has to be sent again
+        self.loss = 0.0  # probability that a segment must be retransmitted
         self.bytes_per_second = 0  # 0: no limit
         self.free_at = 0
-        self.chunk_rate = 0.0  # probability that a delivery is cut in two
+        self.split_rate = 0.0  # probability that a delivery is split in two
         self.cut = 0
         self.clogged = 0
-        self.proxy: Any = (
-            None  # what stands on it and opens its connections: a ``sim.world.message_proxy.Proxy``
-        )
+        self.proxy: Any = None  # a ``sim.world.message_proxy.Proxy`` that intercepts new connections
         self._waiting: list[_Waiting] = []
 
     @property
     def dead(self) -> bool:
-        """Nothing gets through now, as seen by the sender."""
+        """Whether the link is cut or its target is down."""
         return self.cut > 0 or not self.target.up
 
     def delay(self) -> int:
-        """Draw the time that one small packet takes, in ns."""
+        """Return a random one-way delay for a small packet, in ns."""
         jitter = self.jitter + self.extra_jitter
         delay = self.latency + self.extra_latency
         return delay + int(self._rng.random() * jitter) if jitter else delay
 
     def arrival(self, size: int, *, alone: bool = False) -> int:
-        """When ``size`` bytes sent now arrive, in virtual ns.
+        """Return the arrival time, in virtual ns, of ``size`` bytes sent now.
 
-        ``alone``: nothing else of their connection is under way. Then they wait only for what the link's own
-        queue holds, not for all that other connections have yet to send.
+        ``alone`` means that their connection has nothing else in flight. They then wait only for the link's
+        queue, not for the whole backlog of other connections.
         """
         now, stalled = self._engine.now, self.source.stalled_until
         if stalled > now:
@@ -102,8 +100,8 @@ class Link:
         return when
 
     def cut_point(self, size: int) -> int:
-        """Where a delivery of ``size`` bytes is cut in two; 0: not at all."""
-        if size > 1 and self._rng.random() < self.chunk_rate:
+        """Return the offset at which to split a delivery of ``size`` bytes, or 0 for no split."""
+        if size > 1 and self._rng.random() < self.split_rate:
             return 1 + self._rng.randrange(size - 1)
         return 0
 
@@ -111,7 +109,7 @@ class Link:
         self._waiting.append(waiting)
 
     def release(self) -> None:
-        """Take one clog away; the last one lets everything through in one burst."""
+        """Remove one clog. Removing the last one delivers all buffered data in a burst."""
         self.clogged -= 1
         if self.clogged == 0:
             waiting, self._waiting = self._waiting, []

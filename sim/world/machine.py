@@ -11,7 +11,7 @@ __all__ = ["SimMachine"]
 
 
 class SimMachine(Host):
-    """What ``SimWorld`` starts programs on; ``index`` numbers the hosts of a world from 0."""
+    """A host on which ``SimWorld`` starts programs. ``index`` numbers the hosts of a world from 0."""
 
     def __init__(self, engine: Engine, name: str, index: int) -> None:
         super().__init__(engine, name, index)

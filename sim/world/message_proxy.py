@@ -1,12 +1,12 @@
-"""A faulty proxy between two members: it repeats, replays, delays, withholds and damages their messages.
+"""A faulty proxy between two members that duplicates, replays, delays, drops and corrupts messages.
 
-TCP hides loss and order, so below a connection such faults cannot be seen; but whatever stands between two
-members may reconnect, buffer and pass on as it likes. The proxy reads the peers' frames (``core.wire.peer``)
-on the connections that one member opens to another while a fault is on. Raft promises to bear all of it, with
-one exception: a forwarded proposal is a client's request, which nobody may do twice, so it is never repeated.
+TCP hides loss and reordering, so these faults cannot be injected below a connection, but a middlebox may
+reconnect, buffer and forward arbitrarily. The proxy decodes the peer frames (``core.wire.peer``) on
+connections opened while a fault is active. Raft tolerates all of these faults with one exception: a forwarded
+proposal is a client request that must not execute twice, so it is never duplicated.
 
-Damage is one flipped bit anywhere in a frame, its length included: the checksum must find it. What no member
-opened with the peers' greeting (HTTP on the same port) passes as it is: nothing in it could tell.
+Corruption flips one bit anywhere in a frame, including its length, and the checksum must detect it.
+Connections without the peer preamble (HTTP on the same port) pass unchanged, because they have no checksum.
 """
 
 from __future__ import annotations
@@ -27,47 +27,47 @@ from .link import Link
 __all__ = ["Proxy"]
 
 _PREFIX = struct.Struct(">II")
-_KEPT = 64  # messages that may be replayed
-#: How late a message comes that is held back or repeated: below one of these, in ns.
+_KEPT = 64  # number of messages stored for replay
+#: Upper bounds, in ns, for the delay of a delayed or duplicated message; one is chosen at random.
 _LATE = (SECOND // 100, SECOND // 10, SECOND, 4 * SECOND)
 
 
 class Proxy:
-    """Stands on one link. Rates are probabilities per message, or per frame where it says so."""
+    """The proxy on one link. Rates are probabilities per message unless noted otherwise."""
 
     def __init__(self, link: Link) -> None:
         self.link = link
-        self.repeat_rate = 0.0
+        self.duplicate_rate = 0.0
         self.delay_rate = 0.0
-        self.damage_rate = 0.0  # per frame
-        self.withheld: frozenset[str] = frozenset()  # names of types of messages
-        self.snapshot_frames = 0  # after so many of a snapshot its connection breaks; 0: it does not
-        self.kept: deque[Message] = deque(maxlen=_KEPT)  # that were sent, for replays on any connection
+        self.corrupt_rate = 0.0  # per frame
+        self.withheld: frozenset[str] = frozenset()  # message type names to drop
+        self.snapshot_frames = 0  # break a snapshot connection after this many frames; 0: never
+        self.kept: deque[Message] = deque(maxlen=_KEPT)  # sent messages, for replay on any connection
         self.rng = stream(link.source.engine.seed, "wire", f"{link.source.name}>{link.target.name}")
 
     @property
     def calm(self) -> bool:
-        """No fault is on."""
-        rates = (self.repeat_rate, self.delay_rate, self.damage_rate)
+        """Whether no fault is active."""
+        rates = (self.duplicate_rate, self.delay_rate, self.corrupt_rate)
         return not (any(rates) or self.withheld or self.snapshot_frames)
 
     def open(self, engine: Engine, back: Link, sender: Endpoint, receiver: Endpoint) -> Pipe:
-        """The way of a new connection from the dialling side to the other."""
+        """Return the pipe from the dialer to the listener for a new connection."""
         if self.calm:
             return Pipe(engine, self.link, back, sender, receiver)
         return _ProxiedPipe(self, engine, back, sender, receiver)
 
     def late(self) -> int:
-        """Draw how late something comes, in ns."""
+        """Return a random delay in ns."""
         return 1 + self.rng.randrange(self.rng.choice(_LATE))
 
     def count(self, what: str) -> None:
-        """Something happened to a message."""
+        """Count a fault injected into a message."""
         self.link.source.count(f"wire.{what}")
 
 
 class _ProxiedPipe(Pipe):
-    """What the dialling member sends, as the proxy passes it on."""
+    """The dialer's outgoing pipe, filtered by the proxy."""
 
     __slots__ = ("_greeted", "_passes", "_proxy", "_rest", "_snapshot")
 
@@ -76,20 +76,20 @@ class _ProxiedPipe(Pipe):
     ) -> None:
         super().__init__(engine, proxy.link, back, sender, receiver)
         self._proxy = proxy
-        self._rest = b""  # of a frame that is not whole yet
+        self._rest = b""  # incomplete frame
         self._greeted = False
-        self._passes = False  # nothing is looked at any more
-        self._snapshot = 0  # frames of one that have passed
+        self._passes = False  # forward everything without decoding
+        self._snapshot = 0  # snapshot frames seen
 
     def send(self, data: bytes, fin: bool = False) -> None:
         if not self._passes:
             data = self._pass_on(self._rest + data)
         if data or fin:
             super().send(data, fin)
-        self.taken_off()  # what is kept or dropped here fills no window
+        self.taken_off()  # buffered or dropped data does not occupy the window
 
     def _pass_on(self, data: bytes) -> bytes:
-        """What goes on now of the bytes that came; the rest of them is kept."""
+        """Return the bytes to forward now, and buffer any incomplete frame."""
         passed = b""
         if not self._greeted:
             if not data.startswith(MAGIC):
@@ -109,14 +109,14 @@ class _ProxiedPipe(Pipe):
         return passed
 
     def _change(self, frame: bytes) -> bytes:
-        """One whole frame, as it goes on now."""
+        """Apply faults to a complete frame and return the bytes to forward."""
         proxy = self._proxy
         (found,) = FrameDecoder(FRAME_BYTES_MAX).feed(frame)
         if self._snapshot or (isinstance(found, Hello) and found.snapshot):
             return self._carry_snapshot(frame)
         if isinstance(found, Batch) and not proxy.calm:
             frame = b"".join([encode(Batch((one,))) for one in found.messages if self._goes_on(one)])
-        if frame and proxy.rng.random() < proxy.damage_rate:
+        if frame and proxy.rng.random() < proxy.corrupt_rate:
             bit = proxy.rng.randrange(8 * len(frame))
             damaged = bytearray(frame)
             damaged[bit // 8] ^= 1 << bit % 8
@@ -125,14 +125,14 @@ class _ProxiedPipe(Pipe):
         return frame
 
     def _carry_snapshot(self, frame: bytes) -> bytes:
-        """A frame on a connection that carries one, which may be the last to pass."""
+        """Forward a snapshot frame, or break the connection once the frame limit is exceeded."""
         self._snapshot += 1
         limit = self._proxy.snapshot_frames
         if not limit or self._snapshot <= limit:
             return frame
         if self._snapshot == limit + 1:
             self._proxy.count("cut-snapshot")
-            self.engine.after(SECOND // 20, self._break)  # what has passed arrives
+            self.engine.after(SECOND // 20, self._break)  # let the forwarded frames arrive first
         return b""
 
     def _break(self, _: object) -> bool:
@@ -140,14 +140,14 @@ class _ProxiedPipe(Pipe):
         return self.sender.fail(errno.ECONNRESET) or woke
 
     def _goes_on(self, message: Message) -> bool:
-        """Whether a message goes on now; it may come later instead, or again."""
+        """Return whether to forward a message now. May also schedule a delayed or duplicate delivery."""
         proxy, rng = self._proxy, self._proxy.rng
         if type(message).__name__ in proxy.withheld:
             proxy.count("withheld")
             return False
         if not isinstance(message, ProposeRequest):
             proxy.kept.append(message)
-            if rng.random() < proxy.repeat_rate:
+            if rng.random() < proxy.duplicate_rate:
                 self.engine.after(proxy.late(), partial(self._comes_late, rng.choice(proxy.kept), "repeated"))
         if rng.random() < proxy.delay_rate:
             self.engine.after(proxy.late(), partial(self._comes_late, message, "delayed"))

@@ -1,7 +1,7 @@
-"""The simulated network: listeners, name resolution, connecting, and the map of links.
+"""The simulated network: listeners, name resolution, connection setup and links.
 
-``SimNetwork`` is the world's; ``NetworkPort`` is what one process sees (the ``Network`` port). Hosts are
-known by name and by address; ``localhost`` and 127.0.0.1 mean the asking host.
+``SimNetwork`` is shared by the world; ``NetworkPort`` is one process's view of it (the ``Network`` port).
+Hosts resolve by name or address, and ``localhost`` and 127.0.0.1 resolve to the calling host.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ class SimNetwork:
         self.hosts: dict[str, Host] = {}
         #: SRV records: name -> (host, port) in the order to be tried.
         self.services: dict[str, tuple[tuple[str, int], ...]] = {}
-        #: Asked for each connection that a process opens to a port: who wants to hear what it sends there.
+        #: Called for each connection that a process opens to a port. Returns a tap for the sent data, or
+        #: None.
         self.overhear: Callable[[Process, int], Callable[[bytes], None] | None] = _nobody
         self._links: dict[tuple[str, str], Link] = {}
         self._listeners: dict[tuple[str, int], SimListener] = {}
@@ -53,7 +54,7 @@ class SimNetwork:
         return found
 
     def links(self, sources: Iterable[str], targets: Iterable[str]) -> list[Link]:
-        """Every link from one of ``sources`` to another one of ``targets``, in that order."""
+        """Return the links from each of ``sources`` to each other host in ``targets``, in that order."""
         far = list(targets)
         return [self.link(self.hosts[a], self.hosts[b]) for a in sources for b in far if a != b]
 
@@ -82,7 +83,7 @@ class SimNetwork:
                 return host.next_port
 
     def reset_between(self, one: Host, other: Host) -> int:
-        """Reset every connection between two hosts, at both ends; the number of connections."""
+        """Reset both ends of every connection between two hosts, and return the number of connections."""
         if one.process is None:
             return 0
         count = 0
@@ -94,7 +95,7 @@ class SimNetwork:
         return count
 
     def halve_between(self, one: Host, other: Host) -> int:
-        """Make ``one`` forget its connections with ``other`` (half-open); the number of connections."""
+        """Drop ``one``'s end of its connections to ``other``, leaving them half-open. Return their number."""
         if one.process is None:
             return 0
         count = 0
@@ -154,7 +155,7 @@ class SimListener:
         return self._waiter.fire()
 
     def cut(self, reset: bool, silent: bool = False) -> None:
-        """Stop listening; connections that nobody accepted are reset."""
+        """Stop listening and reset the connections that have not been accepted."""
         self._closed = True
         self._network.unbind(self)
         self.process.sockets.pop(self._handle, None)
@@ -164,7 +165,7 @@ class SimListener:
 
 
 class _Attempt:
-    """One connection attempt: SYN, answer, and the retries in between."""
+    """One connection attempt: the SYN, its response, and retransmissions."""
 
     __slots__ = ("back", "endpoint", "error", "forth", "given_up", "network", "pause", "port", "process",
                  "started", "target", "waiter")  # fmt: skip
@@ -253,7 +254,7 @@ class NetworkPort:
         return self.listen_now(host, port, backlog)
 
     def listen_now(self, host: str, port: int, backlog: int) -> SimListener:
-        """``listen`` without a checkpoint."""
+        """Like ``listen``, but without a checkpoint."""
         self._process.network_operation()
         mine = self._process.host
         if self._network.resolve(host, mine) is not mine:
@@ -266,7 +267,7 @@ class NetworkPort:
         return listener
 
     async def listen_unix(self, path: str) -> SimListener:
-        """A Unix socket is a port that no TCP connection can name."""
+        """Listen on a Unix socket, modeled as a port number outside the TCP range."""
         return await self.listen("localhost", _socket_number(path))
 
     async def connect_unix(self, path: str) -> Endpoint:

@@ -1,7 +1,7 @@
-"""Values that overlapping faults set: the newest one counts, and the normal value is back after the last.
+"""Field overrides for overlapping faults: the newest wins, and the default returns when all are removed.
 
-A fault that sets a field of something (a link, a disk, a clock) puts a layer on it and takes that very
-layer off at its end, whichever of several ends first.
+A fault that sets a field of a link, disk or clock adds an override and removes that same override when it is
+healed, so faults may end in any order.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ __all__ = ["Overrides"]
 
 
 class Overrides:
-    """The layers that are on, by object and field."""
+    """The active overrides, by object and field."""
 
     def __init__(self) -> None:
         self._values: dict[tuple[object, str], dict[int, object]] = {}
         self._number = 0
 
     def put(self, target: object, field: str, value: object, normal: object) -> Callable[[], None]:
-        """Set ``field`` of ``target``; the function returned takes it off again (once or more often).
+        """Override ``field`` of ``target``, and return an idempotent function that removes the override.
 
-        ``normal`` is what the field has without any layer.
+        ``normal`` is the field's value when it has no overrides.
         """
         self._number += 1
         number, key = self._number, (target, field)
@@ -40,5 +40,5 @@ class Overrides:
         return take_off
 
     def __len__(self) -> int:
-        """How many fields of how many objects are not normal."""
+        """Return the number of overridden fields across all objects."""
         return len(self._values)

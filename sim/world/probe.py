@@ -1,4 +1,4 @@
-"""The ``Probe`` port of a simulated process: keeps what it is told, and crashes at named points."""
+"""The ``Probe`` port of a simulated process: records logs and metrics, and injects faults at failpoints."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from .host import LogLine, Process
 
 __all__ = ["SimProbe"]
 
-#: What a member comes by all the time; the other points are rare.
+#: Failpoints that a member hits constantly. All others count as rare.
 _COMMON = frozenset({
     "keeper.commit.after", "keeper.commit.before", "keeper.scrub.step", "loop.applied", "wal.append.after",
     "wal.append.before",
 })  # fmt: skip
-#: How far ahead of true time (ns) a fault may hold a program. One that goes on without waiting for anything
-#: comes by a point hundreds of times in one moment, and would stand still for minutes after the fault.
+#: Maximum time (ns) that stalls may put a program ahead of true time. A program that never waits can hit a
+#: failpoint hundreds of times in one instant, and would otherwise stay stalled for minutes after the fault.
 _AHEAD_MAX: Final = 2 * SECOND
 
 
 class SimProbe:
-    """Records counters and gauges, and on the host log lines; a point may be armed to crash it.
+    """Records counters, gauges and (on the host) log lines. A failpoint may be armed to crash the host.
 
-    ``step`` may be set by the harness before the program starts, to record a trace.
+    The harness may set ``step`` before the program starts, to record a trace.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class SimProbe:
 
     @property
     def lines(self) -> Sequence[LogLine]:
-        """The newest lines of the host's log: virtual ns, level, message, fields."""
+        """The host's most recent log lines: (virtual ns, level, message, fields)."""
         return self._process.host.lines
 
     def log(self, level: str, message: str, /, **fields: object) -> None:

@@ -1,4 +1,4 @@
-"""Chance of a simulated process: named streams of the simulation's seed."""
+"""Randomness for a simulated process: named streams derived from the simulation's seed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["SimRng"]
 
 
 class SimRng:
-    """The ``Rng`` port: one stream per purpose, host and incarnation (a restarted program draws anew)."""
+    """The ``Rng`` port: one stream per purpose, host and incarnation, so a restart gets new values."""
 
     def __init__(self, process: Process) -> None:
         self._process = process

@@ -1,9 +1,9 @@
-"""Trio's own socket interface on the simulated network, for third-party code that knows no ``World``.
+"""Trio's socket API on the simulated network, for third-party code that does not use ``World``.
 
-``install_sockets`` sets Trio's socket factory and host-name resolver for one run; then
-``trio.open_tcp_stream``, ``trio.serve_tcp`` and all that is built on them work between simulated hosts. A
-socket belongs to the process whose task made it. ``ConnectionStream`` shows a connection of the ``Network``
-port as a Trio stream.
+``install_sockets`` sets Trio's socket factory and hostname resolver for one run, so that
+``trio.open_tcp_stream``, ``trio.serve_tcp`` and everything built on them work between simulated hosts. A
+socket belongs to the process whose task created it. ``ConnectionStream`` adapts a connection of the
+``Network`` port to a Trio stream.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _RECEIVE = 65_536
 
 
 def install_sockets(network: SimNetwork) -> None:
-    """Let ``trio.socket`` in this run make simulated sockets; to be called inside the run."""
+    """Make ``trio.socket`` create simulated sockets. Call this inside the run."""
     trio.socket.set_custom_socket_factory(_Factory(network))
     trio.socket.set_custom_hostname_resolver(_Resolver(network))
 
@@ -42,9 +42,9 @@ class _Factory(trio.abc.SocketFactory):
         proto: int = 0,
     ) -> trio.socket.SocketType:
         if type != stdlib_socket.SOCK_STREAM:
-            raise OSError(errno.EPROTONOSUPPORT, "only TCP exists in this world")
+            raise OSError(errno.EPROTONOSUPPORT, "the simulated network supports only TCP")
         if family != stdlib_socket.AF_INET:
-            raise OSError(errno.EAFNOSUPPORT, "only IPv4 exists in this world")
+            raise OSError(errno.EAFNOSUPPORT, "the simulated network supports only IPv4")
         return SimSocket(CURRENT_PROCESS.get(), self._network)
 
 
@@ -69,7 +69,7 @@ class _Resolver(trio.abc.HostnameResolver):
 
 
 class SimSocket(trio.socket.SocketType):
-    """A TCP socket of one simulated process, with what Trio's high-level interface asks of it."""
+    """A TCP socket of a simulated process. Implements the methods that Trio's high-level API uses."""
 
     def __init__(self, process: Process, network: SimNetwork, endpoint: Endpoint | None = None) -> None:
         self._process = process
@@ -129,7 +129,7 @@ class SimSocket(trio.socket.SocketType):
         self.bind_now(address)
 
     def bind_now(self, address: Any) -> None:
-        """``bind`` without a checkpoint."""
+        """Like ``bind``, but without a checkpoint."""
         self._open()
         self._bound = (str(address[0]), int(address[1]))
 
@@ -140,7 +140,7 @@ class SimSocket(trio.socket.SocketType):
     async def accept(self) -> tuple[trio.socket.SocketType, Any]:
         self._open()
         if self._listener is None:
-            raise OSError(errno.EINVAL, "this socket does not listen")
+            raise OSError(errno.EINVAL, "this socket is not listening")
         endpoint = await self._listener.accept()
         return SimSocket(self._process, self._network, endpoint), _split(endpoint.remote)
 
@@ -266,7 +266,7 @@ class ConnectionStream(trio.abc.HalfCloseableStream):
 
 
 class _OneSender:
-    """Raise ``trio.BusyResourceError`` when two tasks send at once."""
+    """Raises ``trio.BusyResourceError`` if two tasks send concurrently."""
 
     __slots__ = ("_stream",)
 

@@ -1,10 +1,10 @@
-"""A simulated world: hosts with programs on them, made from one seed.
+"""A simulated world: hosts and their programs, determined by one seed.
 
-``SimWorld`` owns the engine, the network and the hosts. A program is an async function of its ``World``;
-the supervisor starts it, keeps what it raises, and swallows what a program throws that is already dead.
+``SimWorld`` owns the engine, the network and the hosts. A program is an async function that takes a
+``World``. The supervisor starts it, records its exception, and ignores exceptions raised after it was killed.
 
-A crash goes in this order: make every handle of the incarnation inert, cut its sockets, then its disk, and
-only then cancel its tasks; so its last words reach nobody.
+A crash first invalidates all handles of the incarnation, then cuts its sockets and its disk, and only then
+cancels its tasks, so cleanup code has no visible effect.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ _NOTE_LIFE = 0x30
 
 
 class SimWorld:
-    """One world. ``run`` it once; everything else is to be called while it runs (or before).
+    """A simulated world. Call ``run`` once, and other methods before or during the run.
 
     Args:
-        seed: everything that happens is a function of it.
-        nodes: names of hosts to make at once; more may be added with ``host``.
-        full_log: keep every engine record in ``engine.log``.
-        stand_ins: see ``Engine``.
-        gate: see ``Engine``.
+        seed: Determines the entire run.
+        nodes: Names of the initial hosts. ``host`` adds more.
+        full_log: Store every engine record in ``engine.log``.
+        stand_ins: See ``Engine``.
+        gate: See ``Engine``.
     """
 
     def __init__(
@@ -62,18 +62,18 @@ class SimWorld:
         self.engine = Engine(seed, full_log=full_log, stand_ins=stand_ins, gate=gate)
         self.network = SimNetwork(self.engine)
         self.programs: dict[str, Program] = {}
-        #: (virtual ns, host, what it ended with) of programs that ended without being killed.
+        #: (virtual ns, host, exception) for each program that failed without being killed.
         self.failures: list[tuple[int, str, BaseException]] = []
-        #: Called when a program starts on a host; gives its ``probe.step``, or None.
+        #: Called when a program starts on a host. Returns its ``probe.step``, or None.
         self.step_recorder: Callable[[str], StepRecorder | None] | None = None
-        #: Called with the host and the error, when a program ended with one.
+        #: Called with the host and the exception when a program fails.
         self.on_failure: Callable[[str, BaseException], None] | None = None
-        #: Called with the host and why, when an armed crash point killed its program.
+        #: Called with the host and the operation when an armed crash point fires.
         self.on_crash_point: Callable[[str, str], None] | None = None
-        #: Clients repeat what has an unknown outcome.
-        self.clients_insist = False
+        #: Whether clients retry calls whose outcome is indeterminate.
+        self.clients_retry = False
         self.hosts: dict[str, SimMachine] = {}
-        #: Of every program that starts from now on.
+        #: Environment variables for programs started from now on.
         self.environment: dict[str, str] = {}
         self._worlds: dict[str, World] = {}
         self._nursery: trio.Nursery | None = None
@@ -83,7 +83,7 @@ class SimWorld:
     # -- hosts ------------------------------------------------------------------------------------
 
     def host(self, name: str) -> SimMachine:
-        """The host of that name; made when it is new."""
+        """Return the named host, creating it if necessary."""
         found = self.hosts.get(name)
         if found is None:
             found = SimMachine(self.engine, name, len(self.hosts))
@@ -92,14 +92,14 @@ class SimWorld:
         return found
 
     def world_for(self, name: str) -> World:
-        """The ``World`` of the present process of a host; a first process is made when there is none."""
+        """Return the ``World`` of a host's current process, creating the first process if necessary."""
         host = self.host(name)
         if host.process is None:
             self._new_process(host)
         return self._worlds[name]
 
     def adopt(self, name: str) -> World:
-        """Let the running task, and what it starts from now on, be programs of a host."""
+        """Assign the current task, and the tasks it spawns from now on, to a host's process."""
         world = self.world_for(name)
         process = self.host(name).process
         assert process is not None
@@ -135,7 +135,7 @@ class SimWorld:
         await self.engine.sleep(seconds)
 
     def run(self, main: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run ``await main(*args)`` in this world; when it returns, all programs are cancelled."""
+        """Run ``await main(*args)`` in this world, and cancel all programs when it returns."""
         with abort_runaway_calls():
             result: T = self.engine.run(self._main, main, args)
         return result
@@ -148,7 +148,7 @@ class SimWorld:
             self._nursery = nursery
             try:
                 outcome.append(await main(*args))
-            except Exception as raised:  # raised again below, outside the nursery, which would wrap it
+            except Exception as raised:  # re-raised outside the nursery, which would wrap it
                 error = raised
             finally:
                 self._nursery = None
@@ -161,12 +161,12 @@ class SimWorld:
         return outcome[0]
 
     def start(self, name: str, program: Program) -> Process:
-        """Start ``program`` on a host whose last program is gone; it is also what ``restart`` starts."""
+        """Start ``program`` on a host that has no running program. ``restart`` starts the same program."""
         host = self.host(name)
         if self._nursery is None:
-            raise RuntimeError("the world does not run")
+            raise RuntimeError("the simulation is not running")
         if host.process is not None and host.process.alive and name in self.programs:
-            raise RuntimeError(f"{name} already runs a program")
+            raise RuntimeError(f"{name} is already running a program")
         self.programs[name] = program
         host.up = True
         process = self._new_process(host)
@@ -195,32 +195,32 @@ class SimWorld:
                 self._cut_sockets(process, silent=False)
             process.done.set()
 
-    # -- life and death ---------------------------------------------------------------------------
+    # -- process lifecycle ------------------------------------------------------------------------
 
     def running(self, name: str) -> bool:
         process = self.host(name).process
         return process is not None and process.alive
 
     def kill(self, name: str) -> bool:
-        """Kill the program (``kill -9``): what it wrote stays, the kernel closes its connections."""
+        """Kill the program (``kill -9``). Its writes are preserved and the kernel closes its connections."""
         return self._end(self.host(name), power=False)
 
     def crash(self, name: str, mode: str | None = None) -> bool:
-        """Cut the host's power: unsynced writes are lost, kept or torn (``mode``, see ``SimDisk.power_cut``).
+        """Cut the host's power. Unsynced writes are lost, kept or torn (``mode``, see ``SimDisk.power_cut``).
 
-        Returns False when the host was off already.
+        Return False if the host was already off.
         """
         return self._end(self.host(name), power=True, mode=mode)
 
     def restart(self, name: str) -> Process | None:
-        """Power on and start the program again; None when it runs, or the host is out of service."""
+        """Power on and restart the program. Return None if it is running or the host is out of service."""
         host = self.host(name)
         if not host.in_service or (host.process is not None and host.process.alive):
             return None
         return self.start(name, self.programs[name])
 
     def pause(self, name: str) -> None:
-        """Stop the program (as SIGSTOP); the kernel goes on receiving."""
+        """Pause the program, like SIGSTOP. The kernel keeps receiving."""
         self.host(name).pause()
 
     def resume(self, name: str) -> None:
@@ -236,7 +236,7 @@ class SimWorld:
         if process is not None:
             if process.alive:
                 process.ended = self.engine.now if died_at is None else died_at
-                host.stalled_until = 0  # it is not ahead of time any more
+                host.stalled_until = 0  # no longer ahead of virtual time
             process.alive = False
             self._cut_sockets(process, silent=power)
             if process.ended is not None:
@@ -262,7 +262,7 @@ class SimWorld:
         if operation == "step":
             host.pause()
         else:
-            died_at = max(self.engine.now, host.stalled_until)  # it is simulated ahead while it blocks
+            died_at = max(self.engine.now, host.stalled_until)  # a blocked program runs ahead of virtual time
             if not self._end(self.hosts[host.name], power=True, died_at=died_at):
                 return
         if self.on_crash_point is not None:
@@ -270,7 +270,9 @@ class SimWorld:
 
 
 def _asks_to_stop(error: BaseException) -> bool:
-    """A cancellation or an interrupt from outside is not a dead program's last words."""
+    """Return whether the error is or contains ``KeyboardInterrupt`` or ``SystemExit``, which must
+    propagate.
+    """
     if isinstance(error, BaseExceptionGroup):
         return any(_asks_to_stop(inner) for inner in error.exceptions)
     return isinstance(error, KeyboardInterrupt | SystemExit)

@@ -1,12 +1,12 @@
 """Tercet: an etcd-compatible cluster whose whole stack also runs inside a deterministic simulator.
 
-This module is what programs are built on::
+This module is the public API::
 
     async with tercet.connect("localhost:2379") as db:
         await db.put("greeting", "hello")
 
-Everything else, ``tercet.net`` and its sisters, is inner and may change. Names are loaded when they are first
-asked for, so that importing this module costs next to nothing.
+``tercet.net`` and the other subpackages are internal and may change. Names are imported on first use, so
+importing this module is cheap.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ __all__ = [
     "simulate",
 ]
 
-#: The module of each name, which must be imported above, too, for editors and type checkers.
+#: The module that defines each name. Each name is also imported above, for editors and type checkers.
 _PLACES = {
     "core": ("__version__",),
     "core.statemachine.declare": ("StateMachine", "command", "query"),
@@ -105,7 +105,7 @@ _PLACES = {
 _MODULES = {name: module for module, names in _PLACES.items() for name in names}
 
 
-if not TYPE_CHECKING:  # a type checker would take any name for granted
+if not TYPE_CHECKING:  # with a visible __getattr__, type checkers would accept any name
 
     def __getattr__(name: str) -> object:
         if name not in _MODULES:

@@ -1,6 +1,6 @@
-"""The command line: ``tercet [etcd's flags]`` runs a member, ``tercet COMMAND`` everything else.
+"""The command line: ``tercet [etcd flags]`` runs a member, and ``tercet COMMAND`` runs a tool.
 
-Commands are imported when they are called: a member starts without loading the simulator or the checkers.
+Commands are imported on demand, so a member starts without loading the simulator or the checkers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["COMMANDS", "SIM_COMMANDS", "main"]
 
 INTERRUPTED: Final = 130
 
-#: Command -> the module and the click object that do it. ``sim`` has commands of two modules.
+#: Maps each command to its module and click object. The subcommands of ``sim`` are listed separately.
 COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "cluster": ("tercet.net.cli.cluster.commands", "cluster"),
     "campaign": ("tercet.jepsen_like.campaign.commands", "campaign"),
@@ -44,10 +44,10 @@ SIM_COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run the command line given, or the process's own, and exit; after Ctrl-C with 130, as any shell's."""
+    """Run the command line (default: ``sys.argv``) and exit. The status after Ctrl-C is 130."""
     try:
         _run(arguments)
-    except* KeyboardInterrupt:  # of a group, too: Trio's programs end in such
+    except* KeyboardInterrupt:  # Trio may wrap it in an exception group
         sys.stderr.write("interrupted\n")
         status = INTERRUPTED
     sys.exit(status)
@@ -68,7 +68,7 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
         meant = f" (did you mean {near}?)" if near else ""
         sys.stderr.write(f"tercet: unknown command {command!r}{meant}; see 'tercet --help'\n")
         sys.exit(1)
-    gc.disable()  # there is no garbage in importing, and looking for it takes a tenth of it
+    gc.disable()  # imports create no garbage, and collections would take 10% of the import time
     from tercet.net.process import run_command_line
 
     gc.enable()
@@ -87,10 +87,10 @@ def _sim(words: list[str]) -> NoReturn:
         _click(module, name, words[1:], f"tercet sim {words[0]}")
     out = sys.stdout if words in ([], ["--help"]) else sys.stderr
     out.write(
-        "Usage: tercet sim COMMAND [OPTIONS]...\n\n"
-        "  run      simulate a whole cluster with clients and faults from one integer, and check it\n"
-        "  explore  search schedules of the bare core, at random or all of a small scope\n\n"
-        "Try: tercet sim run --seed 7 --seconds 6 --trace run.trace && tercet trace export run.trace\n"
+        "Usage: tercet sim COMMAND [OPTIONS]...\n\n  run      simulate and check a whole cluster with "
+        "clients and faults, from one seed\n  explore  search schedules of the Raft core, randomly or "
+        "exhaustively in a small scope\n\nTry: tercet sim run --seed 7 --seconds 6 --trace run.trace && "
+        "tercet trace export run.trace\n"
     )
     sys.exit(0 if out is sys.stdout else 2)
 
@@ -107,20 +107,20 @@ def _click(module: str, name: str, words: list[str], shown_as: str) -> NoReturn:
     except click.ClickException as problem:
         problem.show()
         status = problem.exit_code
-    except (OSError, TercetError, BaseExceptionGroup) as problem:  # of a file or a cluster that was named
+    except (OSError, TercetError, BaseExceptionGroup) as problem:  # a bad file or an unreachable cluster
         cause = only_leaf(problem)
         if not isinstance(cause, (OSError, TercetError)):
             raise
         where = f"{cause.filename}: " if isinstance(cause, OSError) and cause.filename else ""
         sys.stderr.write(f"{shown_as}: {where}{getattr(cause, 'strerror', None) or cause}\n")
         status = 2
-    except click.Abort as problem:  # an interrupt, or the end of what was asked for
+    except click.Abort as problem:  # Ctrl-C, or end of input at a prompt
         raise KeyboardInterrupt from problem
     sys.exit(status or 0)
 
 
 def _write_report(folder: Path) -> Path:
-    """Campaigns know nothing of pages; they are given this."""
+    """Write a run's HTML report. Passed to commands so that campaigns do not import ``reports``."""
     from tercet.reports.run.report import write_report
 
     return write_report(folder)

@@ -1,4 +1,4 @@
-"""What a server of your own is made of: ``tercet lab new`` begins one, ``docs/lab.md`` tells the rest."""
+"""The types for writing your own Raft server. Start with ``tercet lab new`` and see ``docs/lab.md``."""
 
 from tercet.sim.model.lab.server import (
     AppendEntries,

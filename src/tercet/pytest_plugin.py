@@ -1,6 +1,6 @@
-"""The pytest plugin: simulated tests are replayed, and tests get a cluster of real processes.
+"""The pytest plugin: replay of simulated tests, and a fixture with a cluster of real processes.
 
-Nothing of Tercet is imported before a test needs it.
+The rest of Tercet is imported only when a test needs it.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     group.addoption(
         "--tercet-replay",
         metavar="PLAN",
-        help="run simulated tests with this seed and these faults only, as a failure prints them",
+        help="run simulated tests with only this seed and these faults, as printed by a failure",
     )
 
 
 def keep_asserts(manager: pytest.PytestPluginManager) -> None:
-    """Take our modules off the list of those whose asserts pytest rewrites.
+    """Exclude Tercet's modules from pytest's assertion rewriting.
 
-    It puts every module of a distribution with a plugin there; simulations take a quarter longer so.
+    pytest rewrites every module of a distribution that contains a plugin, which slows simulations by 25%.
     """
     hook: Any = manager.rewrite_hook
     if "tercet" in getattr(hook, "_must_rewrite", ()):
         hook._must_rewrite.remove("tercet")
-        hook.mark_rewrite()  # forgets what it had concluded
+        hook.mark_rewrite()  # clears the hook's cache
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -62,7 +62,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture(scope="session")
 def tercet_spare_cluster() -> Iterator[SpareCluster]:
-    """What ``tercet_cluster`` is lent from."""
+    """The session-wide cluster that ``tercet_cluster`` reuses between tests."""
     from tercet.jepsen_like.testing.local_cluster import SpareCluster
 
     spare = SpareCluster()
@@ -72,9 +72,9 @@ def tercet_spare_cluster() -> Iterator[SpareCluster]:
 
 @pytest.fixture
 def tercet_cluster(tercet_spare_cluster: SpareCluster) -> Iterator[LocalCluster]:
-    """Three members as real processes on free ports, without keys: ``tercet_cluster.endpoints``.
+    """An empty cluster of 3 real processes on free ports; connect to ``tercet_cluster.endpoints``.
 
-    ``cut``, ``pause`` and ``crash`` break something, in a ``with`` block or until the test ends.
+    ``cut``, ``pause`` and ``crash`` inject a fault, for a ``with`` block or until the test ends.
     """
     with tercet_spare_cluster.lend() as cluster:
         yield cluster

@@ -1,4 +1,4 @@
-"""One suite, two machines: each test gets a ``Machine`` and runs its async body on it."""
+"""Contract tests: the ``machine`` fixture runs each test against the real and the simulated ports."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Body = Callable[[World], Awaitable[None]]
 
 @dataclass(frozen=True)
 class Machine:
-    """Where a test runs: ``run`` its body there; ``folder`` exists for its files."""
+    """A test environment: ``run`` executes a test body, and ``folder`` is a directory for its files."""
 
     run: Callable[[Body], None]
     folder: str

@@ -1,4 +1,4 @@
-"""What the Backend port promises, on LMDB and on the simulated machine."""
+"""Contract of the Backend port, for LMDB and the simulator."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tercet.net.world import World
 from .conftest import Machine
 
 
-def test_a_commit_changes_rows_in_buckets_and_the_next_opening_finds_them(machine: Machine) -> None:
+def test_committed_rows_persist_across_reopen(machine: Machine) -> None:
     async def body(world: World) -> None:
         backend = world.disk.open_backend(f"{machine.folder}/backend")
         assert backend.get("a", b"k") is None
@@ -58,7 +58,7 @@ def test_scans_are_ordered_and_bounded(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_a_view_keeps_its_state_while_commits_go_on(machine: Machine) -> None:
+def test_view_is_isolated_from_later_commits(machine: Machine) -> None:
     async def body(world: World) -> None:
         backend = world.disk.open_backend(f"{machine.folder}/backend")
         await backend.commit([("rows", b"%04d" % n, bytes(2000)) for n in range(100)])
@@ -81,7 +81,7 @@ def test_a_view_keeps_its_state_while_commits_go_on(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_defragmenting_gives_back_what_is_not_in_use(machine: Machine) -> None:
+def test_defragment_frees_unused_space(machine: Machine) -> None:
     async def body(world: World) -> None:
         path = f"{machine.folder}/backend"
         backend = world.disk.open_backend(path)
@@ -120,7 +120,7 @@ def test_a_closed_backend_can_be_renamed_over_another(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_a_commit_is_whole_even_when_its_caller_is_cancelled(machine: Machine) -> None:
+def test_commit_is_atomic_under_cancellation(machine: Machine) -> None:
     async def body(world: World) -> None:
         backend = world.disk.open_backend(f"{machine.folder}/backend")
         async with trio.open_nursery() as nursery:
@@ -135,7 +135,7 @@ def test_a_commit_is_whole_even_when_its_caller_is_cancelled(machine: Machine) -
     machine.run(body)
 
 
-def test_a_file_that_is_no_backend_is_refused(machine: Machine) -> None:
+def test_opening_non_backend_file_raises_corruption(machine: Machine) -> None:
     async def body(world: World) -> None:
         world.disk.write_atomic(f"{machine.folder}/file", b"no backend" * 1000)
         with pytest.raises(Corruption):

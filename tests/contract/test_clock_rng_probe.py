@@ -1,4 +1,4 @@
-"""What the Clock, Rng and Probe ports promise, on the real and on the simulated machine."""
+"""Contract of the Clock, Rng and Probe ports, real and simulated."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tercet.net.world import World
 from .conftest import Machine
 
 
-def test_sleeping_takes_at_least_its_time_by_the_same_clock(machine: Machine) -> None:
+def test_sleep_lasts_at_least_its_duration(machine: Machine) -> None:
     async def body(world: World) -> None:
         before = world.clock.monotonic()
         await world.clock.sleep(0.01)
@@ -21,7 +21,7 @@ def test_sleeping_takes_at_least_its_time_by_the_same_clock(machine: Machine) ->
     machine.run(body)
 
 
-def test_sleeping_for_no_time_lets_others_run(machine: Machine) -> None:
+def test_zero_sleep_yields_to_other_tasks(machine: Machine) -> None:
     async def body(world: World) -> None:
         ran = []
 
@@ -37,7 +37,7 @@ def test_sleeping_for_no_time_lets_others_run(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_a_timeout_cancels_its_body_and_nothing_else(machine: Machine) -> None:
+def test_timeout_cancels_only_its_body(machine: Machine) -> None:
     async def body(world: World) -> None:
         with world.clock.timeout(0.01) as scope:
             await trio.Event().wait()
@@ -45,7 +45,7 @@ def test_a_timeout_cancels_its_body_and_nothing_else(machine: Machine) -> None:
         with world.clock.timeout(60) as scope:
             await world.clock.sleep(0)
         assert not scope.cancelled_caught
-        with world.clock.timeout(-0.01) as scope:  # what was to be awaited is over already
+        with world.clock.timeout(-0.01) as scope:  # already expired
             await world.clock.sleep(0)
         assert scope.cancelled_caught
 
@@ -59,7 +59,7 @@ def test_wall_time_is_unix_time(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_random_streams_have_names_and_do_not_disturb_each_other(machine: Machine) -> None:
+def test_named_random_streams_are_independent(machine: Machine) -> None:
     draws: list[list[float]] = []
 
     async def body(world: World) -> None:
@@ -76,7 +76,7 @@ def test_random_streams_have_names_and_do_not_disturb_each_other(machine: Machin
     assert draws[0][0] != draws[0][1]
 
 
-def test_the_probe_takes_everything_and_changes_nothing(machine: Machine) -> None:
+def test_probe_accepts_all_calls(machine: Machine) -> None:
     async def body(world: World) -> None:
         probe = world.probe
         probe.log("info", "hello", number=1, raw=b"\xff", error=ValueError("no"))

@@ -1,4 +1,4 @@
-"""What the Compute port promises, on the real and on the simulated machine."""
+"""Contract of the Compute port, real and simulated."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from tercet.net.world import World
 from .conftest import Machine
 
 
-def test_a_calculation_gives_its_result(machine: Machine) -> None:
+def test_run_returns_result(machine: Machine) -> None:
     async def body(world: World) -> None:
         assert await world.compute.run(lambda: sum(range(1000))) == 499500
 
     machine.run(body)
 
 
-def test_what_a_calculation_raises_comes_out(machine: Machine) -> None:
+def test_run_propagates_exception(machine: Machine) -> None:
     async def body(world: World) -> None:
         with pytest.raises(ZeroDivisionError):
             await world.compute.run(lambda: 1 // 0)
@@ -25,7 +25,7 @@ def test_what_a_calculation_raises_comes_out(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_calculations_at_once_all_come_to_an_end(machine: Machine) -> None:
+def test_concurrent_runs_all_complete(machine: Machine) -> None:
     async def body(world: World) -> None:
         results: list[int] = []
 
@@ -40,7 +40,7 @@ def test_calculations_at_once_all_come_to_an_end(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_whoever_is_cancelled_does_not_start_a_calculation(machine: Machine) -> None:
+def test_cancelled_caller_does_not_start_function(machine: Machine) -> None:
     async def body(world: World) -> None:
         ran: list[int] = []
         with trio.CancelScope() as scope:

@@ -1,4 +1,4 @@
-"""What the Disk port promises, on the real and on the simulated machine."""
+"""Contract of the Disk port, real and simulated."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tercet.net.world import World
 from .conftest import Machine
 
 
-def test_a_file_holds_what_was_written_at_offsets(machine: Machine) -> None:
+def test_file_reads_back_writes_at_offsets(machine: Machine) -> None:
     async def body(world: World) -> None:
         file = world.disk.open(f"{machine.folder}/file", create=True)
         assert file.size() == 0
@@ -28,7 +28,7 @@ def test_a_file_holds_what_was_written_at_offsets(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_allocating_makes_zeros_and_never_shrinks(machine: Machine) -> None:
+def test_allocate_zero_fills_and_never_shrinks(machine: Machine) -> None:
     async def body(world: World) -> None:
         file = world.disk.open(f"{machine.folder}/file", create=True)
         file.write_at(0, b"abc")
@@ -41,7 +41,7 @@ def test_allocating_makes_zeros_and_never_shrinks(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_only_what_exists_can_be_opened_read_listed_or_removed(machine: Machine) -> None:
+def test_missing_path_raises_file_not_found(machine: Machine) -> None:
     async def body(world: World) -> None:
         missing = f"{machine.folder}/missing"
         assert not world.disk.exists(missing)
@@ -54,7 +54,7 @@ def test_only_what_exists_can_be_opened_read_listed_or_removed(machine: Machine)
     machine.run(body)
 
 
-def test_folders_list_their_names_in_order(machine: Machine) -> None:
+def test_directory_listing_is_sorted(machine: Machine) -> None:
     async def body(world: World) -> None:
         disk, top = world.disk, f"{machine.folder}/one/two"
         disk.make_dirs(top)
@@ -82,7 +82,7 @@ def test_an_atomic_write_replaces_the_whole_file(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_a_lock_has_one_holder(machine: Machine) -> None:
+def test_lock_is_exclusive(machine: Machine) -> None:
     async def body(world: World) -> None:
         path = f"{machine.folder}/lock"
         lock = world.disk.lock(path)
@@ -94,7 +94,7 @@ def test_a_lock_has_one_holder(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_an_open_file_survives_its_renaming(machine: Machine) -> None:
+def test_open_file_survives_rename(machine: Machine) -> None:
     async def body(world: World) -> None:
         file = world.disk.open(f"{machine.folder}/a", create=True)
         await file.persist(0, b"one")

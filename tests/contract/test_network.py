@@ -1,4 +1,4 @@
-"""What the Network port promises, on the real and on the simulated machine."""
+"""Contract of the Network port, real and simulated."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .conftest import Machine
 
 
 async def pair(world: World) -> tuple[Connection, Connection]:
-    """Both ends of a new connection: (who connected, who accepted)."""
+    """Return both ends of a new connection: (client, server)."""
     listener = await world.net.listen("127.0.0.1", 0)
     accepted: list[Connection] = []
 
@@ -42,7 +42,7 @@ async def receive_exactly(connection: Connection, count: int) -> bytes:
 
 
 class Stream(trio.abc.HalfCloseableStream):
-    """A Connection as a Trio stream, for Trio's own checks."""
+    """Adapts a Connection to a Trio stream, for Trio's conformance checks."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -107,7 +107,7 @@ def test_trio_accepts_the_connection_as_a_half_closeable_stream(machine: Machine
     machine.run(body)
 
 
-def test_bytes_arrive_in_order_and_the_end_is_seen(machine: Machine) -> None:
+def test_bytes_arrive_in_order_followed_by_eof(machine: Machine) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
         sent = bytes(range(256)) * 8000
@@ -124,7 +124,7 @@ def test_bytes_arrive_in_order_and_the_end_is_seen(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_receive_gives_at_most_what_was_asked_for(machine: Machine) -> None:
+def test_receive_returns_at_most_max_bytes(machine: Machine) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
         await client.send_all(b"abcdef")
@@ -140,7 +140,7 @@ def test_receive_gives_at_most_what_was_asked_for(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_try_send_takes_what_fits_and_loses_nothing(machine: Machine) -> None:
+def test_try_send_accepts_what_fits_and_loses_nothing(machine: Machine) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
         chunk = bytes(range(251)) * 200
@@ -151,7 +151,7 @@ def test_try_send_takes_what_fits_and_loses_nothing(machine: Machine) -> None:
             sent += chunk[:taken]
             if taken == 0:
                 break
-            assert len(sent) < 1 << 28, "the other end reads nothing: this must fill up"
+            assert len(sent) < 1 << 28, "the buffer must fill up, because the peer is not reading"
         assert await receive_exactly(server, len(sent)) == bytes(sent)
         await client.send_all(b"and on")
         assert await receive_exactly(server, 6) == b"and on"
@@ -184,7 +184,7 @@ def test_closing_wakes_a_pending_receive(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_who_hears_gets_all_that_arrives_until_it_declines_and_the_end_as_nothing(machine: Machine) -> None:
+def test_receive_callback_gets_data_until_it_declines_then_eof(machine: Machine) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
         heard: list[bytes] = []
@@ -213,12 +213,12 @@ def test_who_hears_gets_all_that_arrives_until_it_declines_and_the_end_as_nothin
     machine.run(body)
 
 
-def test_hearing_ends_with_what_is_raised_by_a_cancellation_and_when_it_is_closed(machine: Machine) -> None:
+def test_receive_loop_ends_on_callback_error_cancellation_and_close(machine: Machine) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
 
         def fail(data: bytes) -> bool:
-            raise BlockingIOError(data)  # no fault of the connection, though it looks like one
+            raise BlockingIOError(data)  # must not be mistaken for a socket error
 
         await client.send_all(b"x")
         with pytest.raises(BlockingIOError, match="x"):
@@ -240,11 +240,11 @@ def test_hearing_ends_with_what_is_raised_by_a_cancellation_and_when_it_is_close
     machine.run(body)
 
 
-def test_who_hears_is_told_when_the_connection_breaks(machine: Machine) -> None:
+def test_receive_loop_raises_when_connection_breaks(machine: Machine) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
         await server.send_all(b"hardly read")
-        assert await client.receive(1) == b"h"  # it is there: closing now does not merely end the connection
+        assert await client.receive(1) == b"h"  # unread data remains, so closing sends a reset
         await world.clock.sleep(0.05)
         client.close()
         with pytest.raises(trio.BrokenResourceError):
@@ -254,7 +254,7 @@ def test_who_hears_is_told_when_the_connection_breaks(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_sending_to_an_end_that_has_closed_fails_with_an_os_error(machine: Machine) -> None:
+def test_send_to_closed_peer_raises_os_error(machine: Machine) -> None:
     async def body(world: World) -> None:
         client, server = await pair(world)
         await client.send_all(b"never read")
@@ -270,7 +270,7 @@ def test_sending_to_an_end_that_has_closed_fails_with_an_os_error(machine: Machi
     machine.run(body)
 
 
-def test_nobody_listening_means_refused(machine: Machine) -> None:
+def test_connect_without_listener_is_refused(machine: Machine) -> None:
     async def body(world: World) -> None:
         listener = await world.net.listen("127.0.0.1", 0)
         port = port_of(listener.address)
@@ -281,7 +281,7 @@ def test_nobody_listening_means_refused(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_an_occupied_port_is_told(machine: Machine) -> None:
+def test_listen_on_busy_port_raises_eaddrinuse(machine: Machine) -> None:
     async def body(world: World) -> None:
         listener = await world.net.listen("127.0.0.1", 0)
         with pytest.raises(OSError) as caught:
@@ -310,7 +310,7 @@ def test_closing_a_listener_wakes_accept(machine: Machine) -> None:
     machine.run(body)
 
 
-def test_the_ends_know_each_other(machine: Machine) -> None:
+def test_both_ends_report_remote_address(machine: Machine) -> None:
     async def body(world: World) -> None:
         listener = await world.net.listen("localhost", 0)
         client = await world.net.connect("localhost", port_of(listener.address))

@@ -1,4 +1,4 @@
-"""TLS over the Network port keeps the promises of a Connection, on the real and on the simulated machine."""
+"""TLS connections satisfy the Connection contract, real and simulated."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tercet.net.tls.listener import TlsListener
 from tercet.net.tls.settings import ClientTls, TlsSettings
 from tercet.net.world import Connection, World
 
-from ..net.tls.files import Authority, Pair
+from ..net.tls.certificates import Authority, Pair
 from .conftest import Machine
 from .test_network import Stream, port_of, receive_exactly
 
@@ -24,7 +24,7 @@ SEVERAL_RECORDS = bytes(range(256)) * 1200
 
 @dataclass(frozen=True)
 class Files:
-    """Made before the world, which has no chance of its own to make keys from."""
+    """Certificates, created outside the world because key generation needs real entropy."""
 
     authority: Authority
     server: Pair
@@ -38,7 +38,7 @@ def files(tmp_path: Path) -> Files:
 
 
 async def tls_pair(world: World, files: Files, *, mutual: bool = True) -> tuple[Connection, Connection]:
-    """Both ends of a new TLS connection, hands shaken: (who connected, who accepted)."""
+    """Return both ends of a TLS connection after the handshake: (client, server)."""
     authority, server, client = files.authority, files.server, files.client
     world.disk.make_dirs(str(authority.folder))
     for pair in (server, client):
@@ -69,7 +69,7 @@ async def tls_pair(world: World, files: Files, *, mutual: bool = True) -> tuple[
     return connected, accepted[0]
 
 
-def test_bytes_arrive_as_they_were_sent_both_ways(machine: Machine, files: Files) -> None:
+def test_bytes_round_trip_in_both_directions(machine: Machine, files: Files) -> None:
     async def body(world: World) -> None:
         near, far = await tls_pair(world, files)
         for sender, receiver in ((near, far), (far, near)):
@@ -83,8 +83,8 @@ def test_bytes_arrive_as_they_were_sent_both_ways(machine: Machine, files: Files
     machine.run(body)
 
 
-def test_try_send_counts_only_what_left_and_loses_nothing(machine: Machine, files: Files) -> None:
-    """The kernel's buffer fills up in the middle; the rest is offered again, by either way of sending."""
+def test_try_send_reports_partial_writes_and_loses_nothing(machine: Machine, files: Files) -> None:
+    """The kernel buffer fills up midway, and the rest is sent with both ``try_send`` and ``send_all``."""
 
     async def body(world: World) -> None:
         near, far = await tls_pair(world, files)
@@ -114,7 +114,7 @@ def test_try_send_counts_only_what_left_and_loses_nothing(machine: Machine, file
     machine.run(body)
 
 
-def test_a_half_close_is_seen_and_the_other_direction_goes_on(machine: Machine, files: Files) -> None:
+def test_half_close_leaves_other_direction_open(machine: Machine, files: Files) -> None:
     async def body(world: World) -> None:
         near, far = await tls_pair(world, files)
         await near.send_all(b"last words")
@@ -130,13 +130,13 @@ def test_a_half_close_is_seen_and_the_other_direction_goes_on(machine: Machine, 
     machine.run(body)
 
 
-def test_a_connection_that_is_cut_is_an_error_and_not_an_end(machine: Machine, files: Files) -> None:
-    """Without TLS's goodbye nobody knows whether something is missing."""
+def test_eof_without_close_notify_is_an_error(machine: Machine, files: Files) -> None:
+    """Without close_notify, the receiver cannot rule out truncation."""
 
     async def body(world: World) -> None:
         near, far = await tls_pair(world, files)
         near._transport.close_sending()  # type: ignore[attr-defined]
-        with pytest.raises(OSError, match="mid-stream"):
+        with pytest.raises(OSError, match="without close_notify"):
             await far.receive(10)
         near.close()
         far.close()
@@ -144,7 +144,7 @@ def test_a_connection_that_is_cut_is_an_error_and_not_an_end(machine: Machine, f
     machine.run(body)
 
 
-def test_a_closed_connection_refuses_everything(machine: Machine, files: Files) -> None:
+def test_closed_connection_raises_closed_resource_error(machine: Machine, files: Files) -> None:
     async def body(world: World) -> None:
         near, far = await tls_pair(world, files, mutual=False)
         near.close()
@@ -201,8 +201,8 @@ def test_unix_sockets_connect_and_carry_bytes(machine: Machine, tmp_path: Path) 
     machine.run(body)
 
 
-def test_trios_own_checks_find_nothing_wrong(files: Files) -> None:
-    """On the real machine alone: they need Trio's own clock."""
+def test_tls_stream_passes_trio_conformance_checks(files: Files) -> None:
+    """Real ports only, because the checks need Trio's default clock."""
     from tercet.net.real.world import real_world
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""A whole member behind TLS on both its ports, and our own client in front: on both machines."""
+"""A full member with TLS on its client and peer ports, and Tercet's client, real and simulated."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tercet.net.member import RunningMember, run_member
 from tercet.net.tls.settings import ClientTls, TlsSettings
 from tercet.net.world import World
 
-from ..net.tls.files import Authority
+from ..net.tls.certificates import Authority
 from .conftest import Machine
 
 
-def test_a_member_and_a_client_over_tls(machine: Machine, tmp_path: Path) -> None:
+def test_member_serves_only_authenticated_tls_clients(machine: Machine, tmp_path: Path) -> None:
     authority = Authority(tmp_path, fixed_size=True)
     pair, alice = authority.sign("member", hosts=["127.0.0.1"]), authority.sign("alice")
     folder = str(tmp_path) if machine.folder != "/" else "/files"

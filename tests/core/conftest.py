@@ -1,4 +1,4 @@
-"""``pytest --rewrite`` writes what a transcript prints now in place of what it printed before.
+"""``pytest --rewrite`` regenerates the expected output of transcripts.
 
 It also records the log of a new apply version (``test_recorded_logs``).
 """

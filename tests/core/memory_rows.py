@@ -1,4 +1,4 @@
-"""Rows in memory, as a backend has them on disk."""
+"""An in-memory stand-in for the backend."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["Memory"]
 
 
 class Memory:
-    """Rows in memory."""
+    """Backend rows in a dict."""
 
     def __init__(self) -> None:
         self.rows: dict[tuple[str, bytes], bytes] = {}
@@ -32,7 +32,7 @@ class Memory:
         yield from ((key, row) for (other, key), row in sorted(self.rows.items()) if other == bucket)
 
     def store(self, chunk: Chunk) -> bytes:
-        """Put the two rows of a chunk; their key."""
+        """Store the two rows of a chunk and return their key."""
         key = chunk_key(place_of(chunk[0]))
         self.rows[INDEX_BUCKET, key] = encode_index(chunk)
         self.rows[DATA_BUCKET, key] = encode_data(chunk)

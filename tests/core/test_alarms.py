@@ -1,4 +1,4 @@
-"""Alarms: what they refuse, what goes on, and how they are listed and ended."""
+"""Alarms: which commands they reject, and how they are listed and disarmed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def apply(machine: Machine, kind: int, request: Message) -> ApplyResult:
 
 
 def raised(member: int, kind: int) -> Machine:
-    """A machine with a key k, a lease 5, and an alarm."""
+    """Return a machine with key k, lease 5 and the given alarm."""
     machine = Machine()
     apply(machine, Command.PUT, rpc.PutRequest(key=b"k", value=b"v"))
     apply(machine, Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=5, TTL=60))
@@ -41,7 +41,7 @@ def alarm(action: int, member: int = 0, kind: int = 0) -> rpc.AlarmRequest:
 
 
 def told(machine: Machine, action: int, member: int = 0, kind: int = 0) -> list[tuple[int, int]]:
-    """What the answer to an alarm request lists."""
+    """Apply an alarm request and return the alarms in the response."""
     outcome = apply(machine, Command.ALARM, alarm(action, member, kind))
     assert outcome.error is None
     return [(one.memberID, one.alarm) for one in rpc.AlarmResponse.FromString(outcome.body).alarms]
@@ -61,14 +61,14 @@ def inner(request: rpc.TxnRequest) -> rpc.RequestOp:
     (Command.TXN, txn(PUT)), (Command.TXN, txn(RANGE, PUT)), (Command.TXN, txn(failure=(PUT,))),
     (Command.TXN, txn(inner(txn(PUT)))), (Command.TXN, txn(inner(txn(RANGE)), inner(txn(failure=(PUT,))))),
 ])  # fmt: skip
-def test_a_space_alarm_refuses_what_needs_space(kind: int, request_: Message) -> None:
+def test_nospace_alarm_rejects_commands_that_need_space(kind: int, request_: Message) -> None:
     machine = raised(1, rpc.NOSPACE)
     assert apply(machine, kind, request_).error == rpc_errors.NO_SPACE
     assert told(machine, DEACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
     assert apply(machine, kind, request_).error is None
 
 
-#: What changes keys or leases and takes no room.
+#: Commands that change keys or leases without needing space.
 ROOMY = [
     (Command.TXN, txn(DELETE)), (Command.TXN, txn(inner(txn(DELETE)), RANGE)), (Command.TXN, txn()),
     (Command.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k")),
@@ -76,7 +76,7 @@ ROOMY = [
     (Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=5)),
     (Command.LEASE_EXPIRE, internal.LeaseExpire(ID=5, term=1)),
 ]  # fmt: skip
-#: What is about neither.
+#: Commands that affect neither keys nor leases.
 APART = [
     (Command.CLUSTER_VERSION, internal.ClusterVersion(version="3.4.0")),
     (AUTH_COMMANDS["UserAdd"], rpc.AuthUserAddRequest(name="root", hashedPassword="cnB3")),
@@ -85,7 +85,7 @@ APART = [
 
 
 @pytest.mark.parametrize(("kind", "request_"), ROOMY + APART)
-def test_a_space_alarm_refuses_nothing_else(kind: int, request_: Message) -> None:
+def test_nospace_alarm_allows_all_other_commands(kind: int, request_: Message) -> None:
     assert apply(raised(1, rpc.NOSPACE), kind, request_).error is None
 
 
@@ -93,7 +93,7 @@ def test_a_space_alarm_refuses_nothing_else(kind: int, request_: Message) -> Non
     *ROOMY, (Command.PUT, rpc.PutRequest(key=b"k")),
     (Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=6, TTL=60)),
 ])  # fmt: skip
-def test_a_corruption_alarm_refuses_what_touches_keys(kind: int, request_: Message) -> None:
+def test_corrupt_alarm_rejects_key_and_lease_changes(kind: int, request_: Message) -> None:
     machine = raised(1, rpc.CORRUPT)
     assert apply(machine, kind, request_).error == rpc_errors.CORRUPT
     assert machine.revision == 2
@@ -101,8 +101,8 @@ def test_a_corruption_alarm_refuses_what_touches_keys(kind: int, request_: Messa
     assert apply(machine, kind, request_).error is None
 
 
-def test_every_command_there_is_was_thought_of() -> None:
-    """A new one that touches keys belongs into the table of what CORRUPT refuses."""
+def test_every_command_is_classified_for_the_corrupt_alarm() -> None:
+    """A new command that changes keys must be added to the commands that CORRUPT rejects."""
     refused = {Command.PUT, Command.LEASE_GRANT, Command.MACHINE_CALL, *(kind for kind, _ in ROOMY)}
     refused |= {Command.V2_WRITE, Command.V2_EXPIRE}
     versions = {Command.CLUSTER_VERSION, Command.DOWNGRADE}
@@ -113,8 +113,8 @@ def test_every_command_there_is_was_thought_of() -> None:
     assert {int(kind) for kind in Command} == {*map(int, refused | apart), *map(int, MemberCommand)}
 
 
-def test_a_corruption_alarm_lets_reads_go_on() -> None:
-    """As in etcd: most members are right."""
+def test_corrupt_alarm_allows_reads() -> None:
+    """As in etcd, because most members still have correct data."""
     machine = raised(1, rpc.CORRUPT)
     assert machine.range(rpc.RangeRequest(key=b"k"))[0] == machine.revision
     assert finish(machine.range_in_pages(rpc.RangeRequest(key=b"k")))[0] == machine.revision
@@ -122,18 +122,18 @@ def test_a_corruption_alarm_lets_reads_go_on() -> None:
 
 
 @pytest.mark.parametrize(("kind", "request_"), APART)
-def test_a_corruption_alarm_leaves_users_and_versions_alone(kind: int, request_: Message) -> None:
+def test_corrupt_alarm_allows_auth_and_version_commands(kind: int, request_: Message) -> None:
     assert apply(raised(1, rpc.CORRUPT), kind, request_).error is None
 
 
-def test_a_corruption_alarm_leaves_members_alone() -> None:
-    """Who is corrupt has to be replaced."""
+def test_corrupt_alarm_allows_membership_commands() -> None:
+    """The operator must be able to replace the corrupt member."""
     unknown = rpc.MemberUpdateRequest(ID=7, peerURLs=["http://far:2380"])
     assert apply(raised(1, rpc.CORRUPT), MemberCommand.UPDATE, unknown).error == rpc_errors.MEMBER_NOT_FOUND
 
 
-def test_an_administrator_can_log_in_and_end_a_corruption_alarm() -> None:
-    """As in etcd: an administrator may have nothing but a password."""
+def test_root_can_authenticate_and_disarm_the_corrupt_alarm() -> None:
+    """As in etcd, because an administrator may have only a password."""
     one = AuthMachine()
     put, off = rpc.PutRequest(key=b"a"), alarm(DEACTIVATE, 1, rpc.CORRUPT)
     one.apply(Command.ALARM, alarm(ACTIVATE, 1, rpc.CORRUPT), "root")
@@ -146,7 +146,7 @@ def test_an_administrator_can_log_in_and_end_a_corruption_alarm() -> None:
     assert one.apply(Command.PUT, put, "root").error is None
 
 
-def test_alarms_are_listed_by_kind_and_ended_one_by_one() -> None:
+def test_alarms_are_listed_by_type_and_disarmed_individually() -> None:
     machine = raised(2, rpc.NOSPACE)
     assert told(machine, ACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
     assert told(machine, ACTIVATE, 1, rpc.NOSPACE) == [(1, rpc.NOSPACE)]
@@ -161,20 +161,20 @@ def test_alarms_are_listed_by_kind_and_ended_one_by_one() -> None:
     assert machine.alarms == (Alarm(1, rpc.CORRUPT), Alarm(2, rpc.NOSPACE))
 
 
-def test_an_alarm_of_a_kind_that_nobody_knows_refuses_nothing() -> None:
+def test_alarm_of_unknown_type_rejects_nothing() -> None:
     machine = raised(1, 7)
     assert apply(machine, Command.PUT, rpc.PutRequest(key=b"k")).error is None
     assert machine.range(rpc.RangeRequest(key=b"k"))[1]
 
 
-def test_nobodys_alarm_of_no_kind_is_none() -> None:
+def test_empty_alarm_and_unknown_action_are_ignored() -> None:
     machine = Machine()
     assert told(machine, ACTIVATE) == told(machine, 3, 5, rpc.NOSPACE) == []
     assert machine.alarms == ()
 
 
 @pytest.mark.parametrize(("member", "kind"), [(5, 0), (0, 7), (2**64 - 1, -1), (5, 2**31 - 1), (5, -(2**31))])
-def test_alarms_that_nobody_knows_are_kept_as_they_come(member: int, kind: int) -> None:
+def test_unknown_alarms_are_stored_unchanged(member: int, kind: int) -> None:
     machine = Machine()
     assert told(machine, ACTIVATE, member, kind) == [(member, kind)]
     assert machine.alarms == (Alarm(member, kind),)

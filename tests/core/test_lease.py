@@ -1,4 +1,4 @@
-"""Leases: the replicated table, and the leader's deadlines against a naive twin."""
+"""The replicated lessor, and the leader's deadline heap against a reference model."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tercet.core.lease.lessor import MAX_TTL, Lessor, minimum_ttl
 
 
 @pytest.mark.parametrize(("election_timeout_ms", "seconds"), [(1000, 2), (100, 1), (2000, 3), (2001, 4)])
-def test_the_shortest_lease_is_one_and_a_half_elections(election_timeout_ms: int, seconds: int) -> None:
+def test_minimum_ttl_is_one_and_a_half_election_timeouts(election_timeout_ms: int, seconds: int) -> None:
     assert minimum_ttl(election_timeout_ms) == seconds
 
 
-def test_grants_are_refused_for_a_known_reason_only() -> None:
+def test_grant_rejects_duplicate_id_zero_id_and_excessive_ttl() -> None:
     lessor = Lessor()
     assert lessor.grant(7, MAX_TTL) is None
     assert lessor.grant(7, 10) == rpc_errors.LEASE_EXISTS
@@ -25,7 +25,7 @@ def test_grants_are_refused_for_a_known_reason_only() -> None:
     assert [lease.id for lease in lessor] == [7]
 
 
-def test_new_grants_are_handed_out_once_and_not_after_they_have_gone() -> None:
+def test_take_granted_returns_each_existing_lease_once() -> None:
     lessor = Lessor()
     lessor.grant(1, 10)
     lessor.grant(2, 10)
@@ -34,7 +34,7 @@ def test_new_grants_are_handed_out_once_and_not_after_they_have_gone() -> None:
     assert lessor.take_granted() == []
 
 
-def test_keys_hang_on_leases_that_exist() -> None:
+def test_keys_attach_only_to_existing_leases() -> None:
     lessor = Lessor()
     lessor.grant(1, 10)
     lessor.attach(1, b"a")
@@ -48,7 +48,7 @@ def test_keys_hang_on_leases_that_exist() -> None:
     assert not lease.keys
 
 
-def test_a_checkpoint_cannot_lengthen_a_lease() -> None:
+def test_checkpoint_cannot_extend_a_lease() -> None:
     lessor = Lessor()
     lessor.grant(1, 10)
     lessor.checkpoint(1, 99)
@@ -66,7 +66,7 @@ MOMENTS = st.integers(0, 50).map(float)
     st.lists(st.tuples(st.sampled_from(["set", "drop", "due"]), LEASES, MOMENTS), max_size=200),
     st.integers(1, 4),
 )
-def test_deadlines_agree_with_a_plain_dictionary(steps: list[tuple[str, int, float]], limit: int) -> None:
+def test_deadlines_match_a_dict_model(steps: list[tuple[str, int, float]], limit: int) -> None:
     deadlines, twin = Deadlines(), dict[int, float]()
     for step, lease_id, moment in steps:
         if step == "set":
@@ -83,7 +83,7 @@ def test_deadlines_agree_with_a_plain_dictionary(steps: list[tuple[str, int, flo
         assert deadlines.get(lease_id) == twin.get(lease_id)
 
 
-def test_renewing_for_ever_does_not_let_the_heap_grow() -> None:
+def test_repeated_renewals_keep_the_heap_bounded() -> None:
     deadlines = Deadlines()
     for moment in range(10_000):
         deadlines.set(moment % 8, float(moment))

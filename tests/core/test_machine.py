@@ -1,4 +1,4 @@
-"""The replicated machine: every command, alarms, determinism, snapshots, and entries that make no sense."""
+"""The replicated state machine: commands, determinism, snapshots and malformed entries."""
 
 from __future__ import annotations
 
@@ -28,30 +28,30 @@ def put(machine: Machine, key: bytes, lease: int = 0) -> ApplyResult:
     return apply(machine, Command.PUT, rpc.PutRequest(key=key, value=b"v", lease=lease))
 
 
-def test_an_outcome_names_its_proposal() -> None:
+def test_result_identifies_its_proposal() -> None:
     outcome = put(Machine(), b"k")
     assert (outcome.member, outcome.sequence, outcome.revision, outcome.error) == (11, 22, 2, None)
 
 
-def test_a_no_op_changes_nothing_but_the_index() -> None:
+def test_no_op_only_advances_the_applied_index() -> None:
     machine = Machine()
     assert machine.apply(Entry(3, 1)) == ApplyResult(0, 0, 1)
     assert (machine.applied_index, machine.applied_term) == (1, 3)
 
 
-def test_entries_must_come_in_order() -> None:
+def test_out_of_order_entry_raises_corruption() -> None:
     machine = Machine()
     with pytest.raises(Corruption, match="entry 2 cannot follow 0"):
         machine.apply(Entry(1, 2))
 
 
-def test_an_entry_too_short_to_be_a_command_is_corruption() -> None:
+def test_truncated_command_raises_corruption() -> None:
     with pytest.raises(Corruption, match="entry 1 has 3 bytes"):
         Machine().apply(Entry(1, 1, b"abc"))
 
 
 @given(st.sampled_from(sorted(KNOWN_COMMANDS)), st.binary(max_size=60))
-def test_no_payload_can_make_apply_raise(kind: int, payload: bytes) -> None:
+def test_arbitrary_payload_never_makes_apply_raise(kind: int, payload: bytes) -> None:
     machine = Machine()
     put(machine, b"k")
     grant(machine, 1)
@@ -74,13 +74,13 @@ def test_revoking_a_lease_deletes_its_keys_in_one_revision() -> None:
     assert put(machine, b"x", lease=5).error == rpc_errors.LEASE_NOT_FOUND
 
 
-def test_revoking_a_lease_without_keys_takes_no_revision() -> None:
+def test_revoking_a_lease_without_keys_keeps_the_revision() -> None:
     machine = Machine()
     grant(machine, 5)
     assert apply(machine, Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=5)).revision == 1
 
 
-def test_a_key_follows_the_lease_of_its_last_put() -> None:
+def test_key_is_attached_to_the_lease_of_its_last_put() -> None:
     machine = Machine()
     grant(machine, 5)
     grant(machine, 6)
@@ -93,8 +93,8 @@ def test_a_key_follows_the_lease_of_its_last_put() -> None:
     assert lease is not None and not lease.keys
 
 
-def test_a_replaced_leader_cannot_expire_a_lease() -> None:
-    """A leader of term 1 decides; its proposal lands in the log of term 2, where the lease was renewed."""
+def test_deposed_leader_cannot_expire_a_lease() -> None:
+    """The leader of term 1 proposes the expiry, but it is appended in term 2, when the lease is renewed."""
     machine = Machine()
     grant(machine, 5)
     expire = internal.LeaseExpire(ID=5, term=1)
@@ -105,7 +105,7 @@ def test_a_replaced_leader_cannot_expire_a_lease() -> None:
     assert 5 not in machine.lessor
 
 
-def test_the_leader_publishes_the_version() -> None:
+def test_cluster_version_command_sets_the_version() -> None:
     machine = Machine()
     apply(machine, Command.CLUSTER_VERSION, internal.ClusterVersion(version="3.4.0"))
     assert machine.cluster_version == "3.4.0"
@@ -128,7 +128,7 @@ def busy_machine() -> Machine:
     return machine
 
 
-def test_a_restored_machine_goes_on_like_the_original() -> None:
+def test_restored_machine_behaves_like_the_original() -> None:
     original = busy_machine()
     copy = Machine.restore(original.snapshot())
     assert copy.digest() == original.digest()
@@ -137,13 +137,13 @@ def test_a_restored_machine_goes_on_like_the_original() -> None:
     assert copy.digest() == original.digest()
 
 
-def test_machines_that_applied_the_same_entries_have_one_digest() -> None:
+def test_same_entries_produce_the_same_digest() -> None:
     one, other = busy_machine(), busy_machine()
     assert one.digest() == other.digest()
     put(other, b"more")
     assert one.digest() != other.digest()
 
 
-def test_what_is_no_snapshot_is_corruption() -> None:
+def test_invalid_snapshot_raises_corruption() -> None:
     with pytest.raises(Corruption, match="snapshot"):
         Machine.restore(b"nonsense")

@@ -1,6 +1,6 @@
-"""No number and no text that a client can put into a request makes a member stumble over it.
+"""Boundary values in request fields never crash the state machine.
 
-What stumbles while an entry is applied stops the member, and again at every start: the log keeps the entry.
+An exception during apply would stop the member at every start, because the entry stays in the log.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ _EXTREMES: dict[int, tuple[Any, ...]] = {
 
 
 def _variants(request: Message) -> Iterator[Message]:
-    """The request with one of its fields, at any depth, at an extreme; one after the other."""
+    """Yield copies of the request, each with one field, at any depth, set to a boundary value."""
 
     def within(part: Message) -> Iterator[None]:
         for field in part.DESCRIPTOR.fields:
@@ -115,9 +115,7 @@ def _furnished() -> tuple[Machine, Callable[[int, Message], ApplyResult]]:
 
 
 @pytest.mark.parametrize(("kind", "request_message"), REQUESTS, ids=lambda part: type(part).__name__)
-def test_every_command_is_carried_out_or_refused_whatever_its_fields_hold(
-    kind: int, request_message: Message
-) -> None:
+def test_commands_with_boundary_values_are_applied_or_rejected(kind: int, request_message: Message) -> None:
     before = _furnished()[0].applied_index
     for variant in _variants(request_message):
         machine, apply = _furnished()
@@ -126,7 +124,7 @@ def test_every_command_is_carried_out_or_refused_whatever_its_fields_hold(
 
 
 @pytest.mark.parametrize("request_message", [_RANGE, _PLAIN_RANGE])
-def test_every_range_is_answered_or_refused_whatever_its_fields_hold(
+def test_ranges_with_boundary_values_are_served_or_rejected(
     request_message: rpc.RangeRequest,
 ) -> None:
     machine, _ = _furnished()

@@ -1,4 +1,4 @@
-"""Who is a member: adding, removing, promoting, publishing, and what is refused with etcd's words."""
+"""Membership commands: add, remove, promote, update and publish, with etcd's errors."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def add(machine: Machine, member_id: int, url: str, *, learner: bool = False) ->
 
 
 @pytest.mark.parametrize(("learner", "kind"), [(False, ChangeKind.ADD_VOTER), (True, ChangeKind.ADD_LEARNER)])
-def test_raft_is_told_who_votes(learner: bool, kind: ChangeKind) -> None:
+def test_add_maps_to_a_voter_or_learner_conf_change(learner: bool, kind: ChangeKind) -> None:
     payload = rpc.Member(ID=9, isLearner=learner).SerializeToString()
     assert conf_change(MemberCommand.ADD, payload, b"").changes == (Change(kind, 9),)
 
 
-def test_how_many_learners_there_may_be_travels_with_who_adds_one() -> None:
-    """All members must decide alike, whatever their own flags say; a log of before says nothing, so one."""
+def test_learner_limit_is_taken_from_the_add_request() -> None:
+    """All members must decide the same way, regardless of their flags. Older entries imply a limit of 1."""
     machine = cluster()
 
     def join(member_id: int, most: int) -> RpcError | None:
@@ -87,13 +87,13 @@ def ids(machine: Machine) -> list[int]:
     return [member.id for member in machine.members.all()]
 
 
-def test_a_log_begins_with_one_change_for_each_first_member_whatever_their_order_in_the_flags() -> None:
+def test_bootstrap_entries_are_independent_of_flag_order() -> None:
     assert bootstrap_entries(FIRST) == bootstrap_entries(reversed(FIRST))
     assert [(entry.term, entry.index) for entry in bootstrap_entries(FIRST)] == [(1, 1), (1, 2), (1, 3)]
     assert cluster().members.get(2) == MemberView(2, "b", ("http://b:2380",))
 
 
-def test_the_first_voters_are_read_back_from_the_log_and_later_changes_are_not_among_them() -> None:
+def test_initial_voters_exclude_later_changes() -> None:
     entries = bootstrap_entries(FIRST)
     later = Entry(2, 4, encode_conf_change(ConfChange((Change(ChangeKind.ADD_VOTER, 9),))), 1)
     assert first_voters((*entries, later)) == (1, 2, 3)
@@ -104,10 +104,10 @@ def test_the_first_voters_are_read_back_from_the_log_and_later_changes_are_not_a
     (2, EntryKind.CONF_CHANGE, (0, 0)), (1, EntryKind.NORMAL, (0, 0)),
     (1, EntryKind.CONF_CHANGE, (1, 0)), (1, EntryKind.CONF_CHANGE, (0, 7)),
 ])  # fmt: skip
-def test_only_what_a_log_begins_with_made_first_voters(
+def test_only_bootstrap_entries_define_initial_voters(
     term: int, kind: EntryKind, header: tuple[int, int]
 ) -> None:
-    """Of the term of the beginning, and proposed by nobody."""
+    """A bootstrap entry has term 1 and no proposing member."""
     payload = rpc.Member(ID=9).SerializeToString()
     change = conf_change(MemberCommand.ADD, payload, encode_command(Command.MEMBER_ADD, *header, b""))
     later = Entry(term, 4, encode_conf_change(change), kind)
@@ -117,7 +117,7 @@ def test_only_what_a_log_begins_with_made_first_voters(
     assert first_voters((*bootstrap_entries(FIRST), fourth)) == (1, 2, 3, 9)
 
 
-def test_an_added_member_is_shown_with_everybody_and_has_no_name_yet() -> None:
+def test_added_member_is_listed_without_a_name() -> None:
     machine = cluster()
     outcome = add(machine, 9, "http://d:2380")
     assert (outcome.member, outcome.sequence, outcome.error) == (1, 7, None)
@@ -128,7 +128,7 @@ def test_an_added_member_is_shown_with_everybody_and_has_no_name_yet() -> None:
     assert added is not None and not added.is_started
 
 
-def test_a_removed_id_never_comes_back() -> None:
+def test_removed_id_cannot_be_reused() -> None:
     machine = cluster()
     assert remove(machine, 2).error is None
     assert ids(machine) == [1, 3] and list(machine.members.removed) == [2]
@@ -148,25 +148,25 @@ def test_a_removed_id_never_comes_back() -> None:
         (lambda m: update(m, 1, "http://b:2380"), rpc_errors.PEER_URL_EXISTS),
     ],
 )
-def test_what_cannot_be_done_is_refused_and_changes_nothing(outcome: object, error: RpcError) -> None:
+def test_invalid_change_is_rejected_and_changes_nothing(outcome: object, error: RpcError) -> None:
     machine = cluster()
     before = machine.members.dump()
     assert callable(outcome) and outcome(machine).error == error
     assert machine.members.dump() == before
 
 
-def test_there_is_one_learner_at_a_time_and_promoting_it_makes_room() -> None:
+def test_promoting_the_learner_allows_adding_another() -> None:
     machine = cluster()
     assert add(machine, 8, "http://d:2380", learner=True).error is None
     assert [member.id for member in machine.members.voters()] == [1, 2, 3]
     assert add(machine, 9, "http://e:2380", learner=True).error == rpc_errors.TOO_MANY_LEARNERS
-    assert add(machine, 7, "http://f:2380").error is None, "a voter is none"
+    assert add(machine, 7, "http://f:2380").error is None, "a voter does not count as a learner"
     assert promote(machine, 8).error is None
     assert add(machine, 9, "http://e:2380", learner=True).error is None
     assert [member.id for member in machine.members.voters()] == [1, 2, 3, 7, 8]
 
 
-def test_a_member_may_be_given_its_own_urls_again() -> None:
+def test_update_accepts_the_members_own_urls() -> None:
     machine = cluster()
     assert update(machine, 1, "http://a:2380").error is None
     assert update(machine, 1, "http://a:1", "http://a:2").error is None
@@ -174,7 +174,7 @@ def test_a_member_may_be_given_its_own_urls_again() -> None:
     assert moved is not None and moved.peer_urls == ("http://a:1", "http://a:2")
 
 
-def test_what_a_member_publishes_is_shown_unless_it_was_removed_meanwhile() -> None:
+def test_published_attributes_are_ignored_for_a_removed_member() -> None:
     machine = cluster()
     remove(machine, 3)
     for member_id in (1, 3):
@@ -185,7 +185,7 @@ def test_what_a_member_publishes_is_shown_unless_it_was_removed_meanwhile() -> N
     assert machine.members.get(3) is None
 
 
-def test_members_survive_in_snapshots_and_in_the_rows_noted_for_the_disk() -> None:
+def test_members_survive_snapshots_and_backend_rows() -> None:
     rows: dict[tuple[str, bytes], bytes | None] = {}
 
     def note(bucket: str, key: bytes, value: bytes | None) -> None:
@@ -209,7 +209,7 @@ def test_members_survive_in_snapshots_and_in_the_rows_noted_for_the_disk() -> No
     assert Machine.restore(machine.snapshot()).members.dump() == machine.members.dump()
 
 
-def test_every_change_moves_the_version_and_a_refused_one_does_not() -> None:
+def test_version_increases_only_on_successful_changes() -> None:
     machine = cluster()
     versions = [machine.members.version]
     add(machine, 9, "http://d:2380")
@@ -220,19 +220,19 @@ def test_every_change_moves_the_version_and_a_refused_one_does_not() -> None:
     assert versions[0] < versions[1] < versions[2] == versions[3]
 
 
-def test_a_change_that_raft_makes_for_itself_is_nothing_to_the_machine() -> None:
+def test_conf_change_without_a_command_is_a_no_op() -> None:
     machine = cluster()
     for data in (b"", encode_conf_change(ConfChange())):
         outcome = machine.apply(Entry(2, machine.applied_index + 1, data, EntryKind.CONF_CHANGE))
         assert (outcome.member, outcome.sequence, outcome.error) == (0, 0, None)
 
 
-def test_a_change_that_cannot_be_read_is_corruption() -> None:
-    with pytest.raises(Corruption, match="entry 1 is no change of the configuration"):
+def test_undecodable_conf_change_raises_corruption() -> None:
+    with pytest.raises(Corruption, match="entry 1 is not a valid configuration change"):
         Machine().apply(Entry(1, 1, b"\xc1", EntryKind.CONF_CHANGE))
 
 
-def test_ids_of_added_members_depend_on_urls_and_time_and_not_on_the_order_of_urls() -> None:
+def test_member_id_depends_on_urls_and_time_but_not_url_order() -> None:
     one = added_member_id(["http://a:1", "http://b:1"], 1_700_000_000)
     assert one == added_member_id(["http://b:1", "http://a:1"], 1_700_000_000)
     assert one != added_member_id(["http://a:1", "http://b:1"], 1_700_000_001)

@@ -1,7 +1,7 @@
-"""Every transcript prints what it printed when somebody last read it (``pytest --rewrite`` regenerates).
+"""Golden tests: every transcript must print its recorded output (``pytest --rewrite`` regenerates it).
 
-``FAMILIES`` says which of them tell what etcd's raft library tests with transcripts of its own (its folder
-``testdata``), and ``UNSEEN`` which rules no transcript can show.
+``FAMILIES`` maps the scenarios in the ``testdata`` directory of etcd's raft library to these transcripts.
+``UNSEEN`` lists the rules that no transcript can trigger.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tercet.sim.model.transcript import run_file
 _HERE = Path(__file__).parent
 _FILES = sorted((_HERE / "transcripts").glob("raft_*.txt"))
 
-#: Scenario of etcd's library -> our transcripts of it; none: it is about something that does not exist here.
+#: etcd scenario -> the transcripts that cover it. Empty if the feature does not exist here.
 FAMILIES: Final[dict[str, tuple[str, ...]]] = {
     "async_storage_writes": ("replication", "restart", "power_cut_and_votes"),
     "async_storage_writes_append_aba_race": ("disk_old_write",),
@@ -38,9 +38,9 @@ FAMILIES: Final[dict[str, tuple[str, ...]]] = {
     "confchange_v2_add_single_explicit": ("change_joint_explicit", "change_joint_single"),
     "confchange_v2_replace_leader": ("change_replaces_leader", "change_new_leader_leaves"),
     "confchange_v2_replace_leader_stepdown": ("change_replaces_leader",),
-    "forget_leader": (),  # nobody forgets a leader on demand (docs/reference/names.md says why)
-    "forget_leader_prevote_checkquorum": (),  # the same: it is to vote though it hears a leader
-    "forget_leader_read_only_lease_based": (),  # the same: etcd's library ignores the demand, for the lease
+    "forget_leader": (),  # ForgetLeader is not supported (see docs/reference/names.md)
+    "forget_leader_prevote_checkquorum": (),  # ForgetLeader: voting despite a live leader
+    "forget_leader_read_only_lease_based": (),  # ForgetLeader: etcd ignores it when leases are enabled
     "heartbeat_resp_recovers_from_probing": ("flow_unreachable", "flow_lost_append"),
     "lagging_commit": ("flow_lagging_commit",),
     "prevote": ("pre_vote_old_log", "returns_without_pre_vote"),
@@ -54,16 +54,16 @@ FAMILIES: Final[dict[str, tuple[str, ...]]] = {
     "vote": ("vote_old_log",),
 }
 
-#: Rules about messages and data that no honest member sends.
+#: Rules for messages and data that a correct member never sends.
 UNSEEN: Final = ("append/ack-beyond-log", "read/no-such-round", "snapshot/malformed", "conf/malformed")
 
 
-def test_there_are_transcripts() -> None:
+def test_transcripts_exist() -> None:
     assert len(_FILES) >= 60
 
 
 @pytest.mark.parametrize("path", _FILES, ids=lambda path: path.stem)
-def test_a_transcript_prints_what_it_always_did(path: Path, request: pytest.FixtureRequest) -> None:
+def test_transcript_matches_its_recorded_output(path: Path, request: pytest.FixtureRequest) -> None:
     before = path.read_text()
     after = run_file(before)
     if request.config.getoption("--rewrite", default=False):
@@ -72,13 +72,13 @@ def test_a_transcript_prints_what_it_always_did(path: Path, request: pytest.Fixt
     assert after == before
 
 
-def test_every_scenario_of_etcds_library_is_told_here_too() -> None:
+def test_every_etcd_scenario_maps_to_existing_transcripts() -> None:
     told = {name for names in FAMILIES.values() for name in names}
     assert sorted(told - {path.stem.removeprefix("raft_") for path in _FILES}) == []
     assert len(FAMILIES) >= 32
 
 
-def test_the_key_explains_every_command_that_is_used() -> None:
+def test_readme_documents_every_command_in_use() -> None:
     key = (_HERE / "transcripts" / "README.md").read_text()
     blocks = [block for path in _FILES for block in path.read_text().split("\n\n")]
     heads = [block.partition("\n----\n")[0] for block in blocks]
@@ -88,13 +88,14 @@ def test_the_key_explains_every_command_that_is_used() -> None:
     assert len(used) >= 30
 
 
-def test_every_rule_that_refuses_something_can_be_seen_in_a_transcript() -> None:
+def test_every_rejection_rule_appears_in_a_transcript() -> None:
     everything = "".join(path.read_text() for path in _FILES)
     assert {rule for rule in RULES if f"refuse {rule}" not in everything} == set(UNSEEN)
 
 
 @pytest.mark.parametrize("path", _FILES, ids=lambda path: path.stem)
-def test_a_transcript_says_first_what_it_shows_and_where_that_is_written(path: Path) -> None:
+def test_transcript_starts_with_a_description_and_a_source(path: Path) -> None:
     intro = path.read_text().split("\ncluster")[0]
     assert all(line.startswith("# ") and len(line) <= 116 for line in intro.splitlines())
-    assert re.search(r"section \d|sections \d|[Ff]igure \d|thesis \d|bug B\d|etcd's", intro), intro
+    text = intro.replace("\n# ", " ")
+    assert re.search(r"section \d|sections \d|[Ff]igure \d|thesis \d|bug [a-z]+-[a-z]|etcd's", text), intro

@@ -143,7 +143,7 @@ def test_losing_any_bucket_of_the_backend_changes_the_hash(bucket: str) -> None:
 
 def test_every_attribute_of_the_machine_is_hashed_or_declared_local() -> None:
     """Add new replicated state to ``state_hash._sources``. List it here only if members may differ in it."""
-    local = {"tally", "changes", "captures", "scrubbing", "_handlers", "_leases"}
+    local = {"tally", "counters", "changes", "captures", "scrubbing", "_handlers", "_leases"}
     position = {"applied_index", "applied_term"}  # members are compared at the same entry
     read: set[str] = set()
 
@@ -194,14 +194,14 @@ def test_a_rolling_deployment_that_extends_a_dataclass_causes_no_mismatch() -> N
 
 
 def test_v2_histories_that_begin_at_different_indexes_are_not_compared() -> None:
-    """Members that take over the data directories of etcd have such histories."""
+    """Members that migrated from etcd data directories have such histories."""
     adopted = populated()
     adopted.v2.known_from = adopted.v2.index - 1
     assert mismatches(populated(), adopted) == []
 
 
 def test_password_hashes_with_different_salts_cause_no_mismatch_but_a_missed_change_does() -> None:
-    """etcd 3.4 salts a password on each member separately, and members can take over its data directories."""
+    """etcd 3.4 salts a password separately on each member, and its data directories can be migrated."""
     one, other = populated(), populated()
     one.auth.change_password("fig", b"hash with one salt")
     assert mismatches(one, other) == ["auth"]

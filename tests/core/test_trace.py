@@ -1,4 +1,4 @@
-"""Traces: written, read, replayed; every change of a trace is noticed."""
+"""Writing, reading and replaying traces. Verification detects any modification."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def data() -> bytes:
     return bytes(small_history().data)
 
 
-def test_a_trace_of_a_whole_history_verifies(data: bytes) -> None:
+def test_complete_trace_verifies(data: bytes) -> None:
     trace = read_trace(data)
     result = verify(trace.records)
     assert result.verdict == "valid"
@@ -39,7 +39,7 @@ def test_a_trace_of_a_whole_history_verifies(data: bytes) -> None:
     assert trace.name_of(2) == "n2"
 
 
-def test_a_file_cut_anywhere_reads_up_to_there(data: bytes) -> None:
+def test_truncated_trace_yields_a_valid_prefix(data: bytes) -> None:
     whole = read_trace(data)
     for size in range(len(data) - 3000, len(data), 71):
         part = read_trace(data[:size])
@@ -49,17 +49,17 @@ def test_a_file_cut_anywhere_reads_up_to_there(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("junk", [b"", b"TERCETTR", b"TERCETTR\x05\0\0\0junk!", b"{}" * 100])
-def test_what_is_no_trace_is_refused(junk: bytes) -> None:
+def test_non_trace_data_is_rejected(junk: bytes) -> None:
     with pytest.raises(BadTrace):
         read_trace(junk)
 
 
-def test_a_trace_of_another_format_is_refused() -> None:
+def test_other_format_version_is_rejected() -> None:
     with pytest.raises(BadTrace, match="has format 99"):
         read_trace(TraceEncoder().begin(Header(format_version=99)))
 
 
-def test_a_damaged_record_is_refused(data: bytes) -> None:
+def test_damaged_record_is_rejected(data: bytes) -> None:
     start = len(TraceEncoder().begin(read_trace(data).header))
     with pytest.raises(BadTrace, match="record 1 cannot be decoded"):
         read_trace(data[: start + 4] + b"\xc1" + data[start + 5 :])
@@ -75,7 +75,7 @@ def steps_of(trace: Trace) -> list[int]:
     return [place for place, record in enumerate(trace.records) if isinstance(record, Step)]
 
 
-def test_a_changed_digest_effect_event_or_order_is_noticed(data: bytes) -> None:
+def test_modified_digest_effects_event_or_order_is_detected(data: bytes) -> None:
     trace = read_trace(data)
     place = next(
         place
@@ -97,14 +97,14 @@ def test_a_changed_digest_effect_event_or_order_is_noticed(data: bytes) -> None:
     assert verify(changed(trace, place, event=Tick())).verdict == "invalid"
 
 
-def test_a_changed_start_is_noticed(data: bytes) -> None:
+def test_modified_start_record_is_detected(data: bytes) -> None:
     trace = read_trace(data)
     place = max(place for place, record in enumerate(trace.records) if isinstance(record, Start))
     (mismatch,) = verify(changed(trace, place, hard_state=HardState(7, 0, 0))).mismatches
     assert (mismatch.position, mismatch.what, mismatch.sequence) == (place, "start", 0)
 
 
-def test_after_a_mismatch_the_node_is_skipped_until_it_starts_anew(data: bytes) -> None:
+def test_node_is_skipped_after_a_mismatch_until_it_restarts(data: bytes) -> None:
     trace = read_trace(data)
     place = steps_of(trace)[0]
     result = verify(changed(trace, place, digest=bytes(16)))
@@ -113,15 +113,15 @@ def test_after_a_mismatch_the_node_is_skipped_until_it_starts_anew(data: bytes) 
     assert result.steps + result.skipped + 1 == len(steps_of(trace))
 
 
-def test_steps_without_a_start_prove_nothing(data: bytes) -> None:
+def test_steps_without_a_start_record_give_unknown(data: bytes) -> None:
     trace = read_trace(data)
     result = verify(record for record in trace.records if isinstance(record, Step))
     assert (result.verdict, result.steps) == ("unknown", 0)
 
 
-def test_a_trace_of_changed_code_disagrees_where_the_change_mattered() -> None:
+def test_trace_from_a_modified_core_has_digest_mismatches() -> None:
     def eager(state: RaftState, event: object) -> tuple[RaftState, Effects]:
-        """Commits one entry more than is replicated, when it can."""
+        """Planted bug: commit one entry more than is replicated."""
         after, effects = step(state, event)  # type: ignore[arg-type]
         if after.commit_index < after.log.last_index and after.commit_index > 1:
             after = replace(after, commit_index=after.commit_index + 1)
@@ -136,7 +136,7 @@ def test_a_trace_of_changed_code_disagrees_where_the_change_mattered() -> None:
     assert {mismatch.what for mismatch in verify(trace.records).mismatches} == {"digest"}
 
 
-def test_traces_of_several_members_merge_by_time(data: bytes) -> None:
+def test_member_traces_merge_in_time_order(data: bytes) -> None:
     trace = read_trace(data)
     parts = [
         Trace(
@@ -155,6 +155,6 @@ def test_traces_of_several_members_merge_by_time(data: bytes) -> None:
     assert merge([trace]) is trace
 
 
-def test_every_event_and_effect_survives_the_file(data: bytes) -> None:
+def test_every_record_round_trips_through_msgpack(data: bytes) -> None:
     for record in read_trace(data).records:
         assert msgspec.msgpack.decode(msgspec.msgpack.encode(record), type=type(record)) == record

@@ -1,4 +1,4 @@
-"""The cluster's version and a downgrade under way: in the machine, on its disk, in etcd's database."""
+"""The cluster version and downgrade target: in the state machine, the backend and etcd's database."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tercet.core.wire.proto import internal_pb2 as internal
     ("3.4.35", (3, 4)), ("3.4", (3, 4)), ("v3.5.0", (3, 5)), ("3.6.0-alpha.0", (3, 6)), ("3", None),
     ("", None), ("x.y", None), ("3.4.5.6", None), ("-3.4", None),
 ])  # fmt: skip
-def test_versions_are_read_as_major_and_minor_number(text: str, numbers: tuple[int, int] | None) -> None:
+def test_minor_version_parses_major_and_minor(text: str, numbers: tuple[int, int] | None) -> None:
     assert minor_version(text) == numbers
 
 
@@ -33,7 +33,7 @@ def changed(target: str) -> Machine:
 
 
 @pytest.mark.parametrize("target", ["3.4.0", ""])
-def test_they_survive_a_restart_and_a_snapshot(target: str) -> None:
+def test_versions_survive_a_restart_and_a_snapshot(target: str) -> None:
     machine = changed(target)
     again = Machine()
     for (bucket, key), value in machine.take_changes().items():
@@ -47,7 +47,7 @@ def test_they_survive_a_restart_and_a_snapshot(target: str) -> None:
 
 
 @pytest.mark.parametrize("target", ["3.4.0", ""])
-def test_etcds_database_has_them_as_etcd_3_5_writes_them(target: str) -> None:
+def test_version_rows_match_etcd_3_5(target: str) -> None:
     state = EtcdState(cluster_version="3.5.0", downgrade=target)
     rows = {name: list(entries()) for name, entries in encode_state(state, lambda: iter(()))}
     wanted = [(b"clusterVersion", b"3.5.0")]

@@ -1,4 +1,4 @@
-"""The write-ahead log's format: what was written comes back, and damage is never taken for data."""
+"""The WAL format: round trips, torn writes and corruption detection."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Batch = tuple[HardState | None, tuple[Entry, ...]]
 
 
 class Log:
-    """One segment being written, in memory."""
+    """An in-memory segment under construction."""
 
     def __init__(
         self, sequence: int = 0, first_index: int = 1, previous_crc: int = 0, nonce: int = 7
@@ -71,7 +71,7 @@ def small_log() -> Log:
 # -- round trips ----------------------------------------------------------------------------------
 
 
-def test_an_empty_log_gives_an_empty_state() -> None:
+def test_empty_log_recovers_an_empty_state() -> None:
     found = read(Log().file)
     assert (found.hard_state, found.entries) == (HardState(), [])
     assert found.tail is not None
@@ -85,7 +85,7 @@ def test_later_entries_replace_the_suffix_from_their_index_on() -> None:
     assert read(log.file).entries == [Entry(1, 1, b"a"), Entry(2, 2, b"B")]
 
 
-#: A newer term; how many entries of the suffix are replaced; data of entries; a hard state's vote or none.
+#: Each append: whether the term increases, how many entries it replaces, entry data, and a vote or None.
 APPENDS = st.lists(
     st.tuples(
         st.booleans(),
@@ -98,7 +98,7 @@ APPENDS = st.lists(
 
 
 def batches(appends: list[tuple[bool, int, list[bytes], int | None]]) -> list[Batch]:
-    """Appends as Raft makes them: hard states, entries, and now and then a replaced suffix."""
+    """Build batches as Raft would: hard states, entries, and occasionally a replaced suffix."""
     found: list[Batch] = []
     last, term = 0, 1
     for newer, back, data, vote in appends:
@@ -111,7 +111,7 @@ def batches(appends: list[tuple[bool, int, list[bytes], int | None]]) -> list[Ba
 
 
 @given(APPENDS.map(batches))
-def test_what_was_appended_comes_back(appended: list[Batch]) -> None:
+def test_appended_records_round_trip(appended: list[Batch]) -> None:
     log, model, hard = Log(), dict[int, Entry](), HardState()
     for hard_state, entries in appended:
         if log.position.offset > CAPACITY - 3000:
@@ -128,7 +128,7 @@ def test_what_was_appended_comes_back(appended: list[Batch]) -> None:
     assert found.tail.position == log.position
 
 
-def test_a_log_goes_on_through_segments() -> None:
+def test_log_continues_across_segments() -> None:
     first = Log().add(HardState(1, 1, 0), Entry(1, 1, b"a"))
     second = Log(1, 2, first.position.crc, nonce=5).add(None, Entry(1, 2, b"b"))
     found = read(first.file, second.file)
@@ -137,9 +137,11 @@ def test_a_log_goes_on_through_segments() -> None:
     assert found.tail.header == second.header
 
 
-def test_what_was_replaced_may_reach_back_into_a_segment_that_is_gone() -> None:
-    """A member holds 2 and 3 of a leader that falls, 3 in a new segment, and the next leader replaces both.
-    Once 2 is applied nobody needs the old segment any more."""
+def test_overwrite_may_start_in_a_deleted_segment() -> None:
+    """A new leader replaces entries 2 and 3, which are in different segments.
+
+    Once entry 2 is applied, the old segment can be deleted.
+    """
     first = Log().add(HardState(1, 1, 0), Entry(1, 1, b"a"), Entry(1, 2, b"lost"))
     second = Log(1, 3, first.position.crc).add(None, Entry(1, 3, b"lost, too"))
     second.add(HardState(2, 0, 1), Entry(2, 2, b"b"), Entry(2, 3, b"c"))
@@ -149,7 +151,7 @@ def test_what_was_replaced_may_reach_back_into_a_segment_that_is_gone() -> None:
 
 
 @pytest.mark.parametrize("filler", [b"\0", b"\0\1", b"\1"])
-def test_no_record_holds_a_sector_of_zeros(filler: bytes) -> None:
+def test_no_record_contains_an_all_zero_sector(filler: bytes) -> None:
     for lead in range(0, 520, 8):
         log = Log().add(HardState(), Entry(1, 1, b"z" * lead), Entry(1, 2, (filler * 3000)[:3000]))
         start, end = log.ends[0], log.ends[1]
@@ -162,7 +164,7 @@ def test_no_record_holds_a_sector_of_zeros(filler: bytes) -> None:
 
 
 def torn_variants(log: Log) -> list[tuple[bool, bytes]]:
-    """Every way in which the last record's sectors may have reached the disk: (all of them, file)."""
+    """Return (is complete, file) for every subset of the last record's sectors reaching the disk."""
     whole, start, end = log.file, log.ends[-2], log.ends[-1]
     edges = [start, *range(start - start % SECTOR + SECTOR, end, SECTOR), end]
     spans = list(itertools.pairwise(edges))
@@ -178,7 +180,7 @@ def torn_variants(log: Log) -> list[tuple[bool, bytes]]:
 
 @pytest.mark.parametrize("value", [b"v" * 2300, bytes(2300), bytes(600) + b"q" * 1700], ids=["v", "0", "0q"])
 @pytest.mark.parametrize("lead", [0, 400, 472, 480, 488])
-def test_a_torn_last_record_is_cut_whichever_sectors_were_written(lead: int, value: bytes) -> None:
+def test_torn_last_record_is_discarded_for_any_subset_of_sectors(lead: int, value: bytes) -> None:
     log = Log().add(HardState(1, 1, 0), Entry(1, 1, b"l" * lead)).add(HardState(1, 1, 1), Entry(1, 2, value))
     for complete, data in torn_variants(log):
         found = read(data)
@@ -194,7 +196,7 @@ def test_a_torn_last_record_is_cut_whichever_sectors_were_written(lead: int, val
 
 
 def test_a_client_cannot_make_a_torn_record_look_like_corruption() -> None:
-    """A value that is a copy of a good record does not pass for one at another place."""
+    """A value that contains a copy of a valid record is not accepted as a record at another offset."""
     log = Log().add(None, Entry(1, 1, b"a" * 100))
     forged = log.parts[-1]
     log.add(None, Entry(1, 2, b"w" * 600 + forged * 8))
@@ -205,10 +207,10 @@ def test_a_client_cannot_make_a_torn_record_look_like_corruption() -> None:
     assert found.tail is not None and found.tail.torn is not None
 
 
-# -- damage ---------------------------------------------------------------------------------------
+# -- corruption -----------------------------------------------------------------------------------
 
 
-def test_a_flip_of_any_bit_is_found() -> None:
+def test_any_bit_flip_is_detected() -> None:
     log = small_log()
     whole = log.file
     entries = read(whole).entries
@@ -225,17 +227,17 @@ def test_a_flip_of_any_bit_is_found() -> None:
                 assert place >= log.position.offset
                 assert found.entries == entries
                 silent += 1
-    assert silent > 0  # in the blank part, beyond where the next record starts
+    assert silent > 0  # flips in the zero-filled space after the last record
 
 
-def test_a_file_cut_anywhere_is_corruption() -> None:
+def test_truncated_file_is_corruption() -> None:
     whole = small_log().file
     for size in range(CAPACITY):
         with pytest.raises(Corruption):
             read(whole[:size])
 
 
-def test_a_tail_replaced_by_zeros_gives_an_exact_prefix_or_corruption() -> None:
+def test_zeroed_tail_gives_an_exact_prefix_or_corruption() -> None:
     log = small_log()
     whole = log.file
     states = {end: read(whole[:end].ljust(CAPACITY, b"\0")) for end in log.ends}
@@ -261,11 +263,11 @@ def test_a_lost_sector_before_the_last_record_is_corruption(data: st.DataObject)
             read(bytes(damaged))
 
 
-def test_a_replaced_record_is_found_by_the_chain() -> None:
+def test_checksum_chain_detects_a_replaced_record() -> None:
     one = Log().add(None, Entry(1, 1, b"a")).add(None, Entry(1, 2, b"b"))
     two = Log().add(None, Entry(1, 1, b"A")).add(None, Entry(1, 2, b"b"))
     mixed = (one.parts[0] + one.parts[1] + two.parts[2]).ljust(CAPACITY, b"\0")
-    with pytest.raises(Corruption, match="the record before it was replaced or lost"):
+    with pytest.raises(Corruption, match="the previous record was replaced or lost"):
         read(mixed)
 
 
@@ -293,7 +295,7 @@ def test_a_torn_record_in_a_segment_that_is_not_the_last_is_corruption() -> None
     first.add(None, Entry(1, 2, b"b" * 2000))
     torn = first.file[: first.ends[1] + 600].ljust(CAPACITY, b"\0")
     assert read(torn).entries == [Entry(1, 1, b"a")]
-    with pytest.raises(Corruption, match="goes on in another segment"):
+    with pytest.raises(Corruption, match="in a segment that is not the last"):
         read(torn, Log(1, 2, good_crc).file)
 
 
@@ -304,12 +306,12 @@ def test_a_gap_between_entries_is_corruption(indexes: tuple[int, ...]) -> None:
         read(log.file)
 
 
-def test_another_owner_is_refused_by_name() -> None:
+def test_other_owner_is_rejected_with_both_ids() -> None:
     with pytest.raises(WrongDirectory, match="member a1 of cluster c1; this is member a2 of cluster c1"):
         recover([("s", Log().file)], Identity(0xC1, 0xA2))
     assert recover([("s", Log().file)], None).entries == []
 
 
-def test_a_file_of_another_program_is_refused() -> None:
-    with pytest.raises(Corruption, match="not a segment"):
+def test_foreign_file_is_rejected() -> None:
+    with pytest.raises(Corruption, match="not a Tercet WAL segment"):
         read(b"\x04\0\0\0\0\0\0\x84" + bytes(CAPACITY))

@@ -1,6 +1,6 @@
-"""A small cluster of bare cores that writes a trace: nodes, messages with a delay, nothing else.
+"""A minimal simulated cluster of Raft cores that records a trace, for testing traces and the player.
 
-For tests of traces and of their player. Deterministic: messages take 3 to 8 ms by a fixed rule, a disk 2 ms.
+It is deterministic: a message takes 3 to 8 ms by a fixed formula, and a disk write takes 2 ms.
 """
 
 from __future__ import annotations
@@ -32,8 +32,7 @@ MILLISECOND = 1_000_000
 
 
 class TracedCluster:
-    """Cores on a heap of events. ``cut`` holds nodes that neither send nor receive, ``deaf`` those that only
-    send."""
+    """Raft cores driven by an event heap. Nodes in ``cut`` are isolated; those in ``deaf`` can only send."""
 
     def __init__(
         self, size: int = 3, seed: int = 1, step: Callable[..., tuple[RaftState, Effects]] = step
@@ -58,7 +57,7 @@ class TracedCluster:
             self.start(node)
 
     def start(self, node: int) -> None:
-        """Begin a life of ``node`` with what its disk holds."""
+        """Start ``node`` from its disk."""
         config = Config(node_id=node, voters=tuple(self.names), seed=self.seed)
         hard_state, entries = self.disks[node]
         self.states[node] = restart(config, hard_state, entries)
@@ -90,12 +89,12 @@ class TracedCluster:
 
     @property
     def leader(self) -> int:
-        """The leader of the highest term; 0 when there is none."""
+        """The leader with the highest term; 0 if there is none."""
         leaders = [(s.current_term, node) for node, s in self.states.items() if s.role == Role.LEADER]
         return max(leaders, default=(0, 0))[1]
 
     def run(self, milliseconds: int) -> None:
-        """Let time pass."""
+        """Advance simulated time."""
         end = self.now + milliseconds * MILLISECOND
         while self._heap and self._heap[0][0] <= end:
             self.now, _, node, what = heapq.heappop(self._heap)
@@ -108,7 +107,7 @@ class TracedCluster:
         self.now = end
 
     def feed(self, node: int, event: Event) -> Effects:
-        """One step of a node; none when it is down."""
+        """Step a node with ``event``. Do nothing if the node is down."""
         if node not in self.states:
             return NO_EFFECTS
         self.states[node], effects = self._step(self.states[node], event)
@@ -140,7 +139,7 @@ class TracedCluster:
 
 
 def small_history(size: int = 3) -> TracedCluster:
-    """An election, writes, a leader cut off with entries nobody else has, its return, a crash and restart."""
+    """Run an election, writes, a leader partition with uncommitted entries, a heal, and a crash."""
     cluster = TracedCluster(size)
     cluster.run(2500)
     for number in range(1, 4):

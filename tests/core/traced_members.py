@@ -1,7 +1,7 @@
-"""The small cluster of ``traced_cluster`` with members that come and go, snapshots, and a state machine.
+"""``traced_cluster`` extended with membership changes, snapshots and a state machine.
 
-The first entry of every founder's log names the founders, as in a real cluster; who joins later starts
-knowing nobody. Applying takes 1 ms, a snapshot travels for 60 ms and is loaded in 45.
+As in a real cluster, each initial member's first entry holds the configuration, and later members start with
+an empty one. Applying takes 1 ms, sending a snapshot 60 ms, and installing it 45 ms.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ __all__ = ["MemberCluster", "member_history"]
 
 
 class MemberCluster(TracedCluster):
-    """``founders`` nodes that start, and ``joiners`` that ``join`` later."""
+    """A cluster with ``founders`` initial members and ``joiners`` nodes that ``join`` later."""
 
     def __init__(self, founders: int = 3, joiners: int = 2, seed: int = 1) -> None:
         self.founders = tuple(range(1, founders + 1))
@@ -68,12 +68,12 @@ class MemberCluster(TracedCluster):
         self._at(100 + node, node, ("tick", self.states[node].config))
 
     def join(self, node: int) -> None:
-        """Start a node that is a member of nothing yet."""
+        """Start a node with an empty configuration."""
         self.note("client", f"{self.names[node]} is started with an empty disk", node)
         self.start(node)
 
     def change(self, node: int, *changes: tuple[ChangeKind, int]) -> None:
-        """A client asks ``node`` to change the members."""
+        """Propose a configuration change on ``node``."""
         self.feed(node, ProposeConfChange(ConfChange(tuple(Change(*each) for each in changes))))
 
     def read(self, node: int, context: int) -> None:
@@ -83,7 +83,7 @@ class MemberCluster(TracedCluster):
         self.feed(node, TransferLeader(target))
 
     def compact(self, node: int, keep: int = 0) -> None:
-        """The state machine is durable as it is; ``keep`` entries behind it stay."""
+        """Take a snapshot at the applied index and compact the log, retaining ``keep`` entries."""
         state = self.states[node]
         meta = snapshot_meta(state)
         self.snapshots[node] = meta
@@ -128,8 +128,11 @@ class MemberCluster(TracedCluster):
 
 
 def member_history() -> MemberCluster:
-    """Three members compact their logs; a learner joins by a snapshot, is promoted, is handed the lead, and
-    replaces an old member by a new one; another hears nothing any more, and nobody lets it disturb."""
+    """Run a scenario with membership changes.
+
+    A learner joins a 3-member cluster from a snapshot, is promoted, becomes leader by a transfer, and
+    replaces an old member. Another member then stops receiving messages but does not disrupt the leader.
+    """
     add, learn, remove = ChangeKind.ADD_VOTER, ChangeKind.ADD_LEARNER, ChangeKind.REMOVE
     cluster = MemberCluster()
     cluster.run(2400)

@@ -1,5 +1,5 @@
-// Uses a cluster through npm's etcd3; run by the tests:
-// MODULE HOST:PORT,HOST:PORT... [USER PASSWORD AUTHORITY CERTIFICATE KEY]
+// Exercise a cluster with npm's etcd3 package. Arguments:
+// MODULE HOST:PORT,HOST:PORT... [USER PASSWORD CA_FILE CERT_FILE KEY_FILE]
 const fs = require('fs');
 const [, , modulePath, hosts, username, password, ...files] = process.argv;
 const { Etcd3 } = require(modulePath);
@@ -75,14 +75,14 @@ async function locks(client) {
   check('lock', order[0].endsWith('in') && order[1] === order[0].replace('in', 'out') && order.length === 4);
 }
 
-async function refused(what, words, call) {
-  let said = 'nothing';
+async function rejected(what, words, call) {
+  let message = 'nothing';
   try {
     await call();
   } catch (problem) {
-    said = problem.message;
+    message = problem.message;
   }
-  check(`${what}: ${said}`, said.includes(words));
+  check(`${what}: ${message}`, message.includes(words));
 }
 
 function connect(secret) {
@@ -97,10 +97,10 @@ function connect(secret) {
 }
 
 async function denials(client) {
-  await refused('permission', 'permission denied', () => client.get('other'));
-  await refused('users', 'permission denied', () => client.getUsers());
+  await rejected('permission', 'permission denied', () => client.get('other'));
+  await rejected('users', 'permission denied', () => client.getUsers());
   const liar = connect('wrong');
-  await refused('password', 'invalid user ID or password', () => liar.get('js/a'));
+  await rejected('password', 'invalid user ID or password', () => liar.get('js/a'));
   liar.close();
 }
 

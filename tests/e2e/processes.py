@@ -1,4 +1,4 @@
-"""Members as real processes, for tests that need what no simulation has: kill -9, ports, foreign clients."""
+"""Run members as real processes, for tests that need SIGKILL, real ports or third-party clients."""
 
 from __future__ import annotations
 
@@ -20,28 +20,29 @@ from typing import Any
 
 from tercet.jepsen_like.real.port_reservation import HOST, hold_port
 
-#: In seconds: how long anything may take before a test gives it up. How quick the machine is decides no test.
+#: Default timeout in seconds. It is generous so that results do not depend on the speed of the host.
 PATIENCE = 90.0
-#: For etcdctl and tercetctl: so much longer than their own 2 s and 5 s.
+#: Timeouts for etcdctl and tercetctl, whose defaults are only 2 s and 5 s.
 PATIENT_FLAGS = ("--dial-timeout=60s", "--command-timeout=60s")
-#: The same for whoever reads variables; who is given both complains.
+#: The same timeouts as environment variables. Passing both a flag and its variable is an error.
 PATIENT = {"ETCDCTL_DIAL_TIMEOUT": "60s", "ETCDCTL_COMMAND_TIMEOUT": "60s"}
 
 _MOST_HELD = 200
-#: The sockets that keep the ports of ``free_ports`` from everybody who asks the system for any port.
+#: Sockets that reserve the ports of ``free_ports``, so that the kernel does not assign them elsewhere.
 _held: deque[socket.socket] = deque()
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on now, and that nobody gets by chance for some time.
+    """Return unused ports and reserve them for a while.
 
-    A socket of ours holds each: a server that sets SO_REUSEADDR, as all here do, may still have the port.
+    A bound socket reserves each port. A server that sets SO_REUSEADDR, as all in these tests do, can still
+    bind it.
     """
     return [keep_port(0) for _ in range(count)]
 
 
 def keep_port(port: int) -> int:
-    """Hold a port, 0 for any, until many more are held; the port. Raises ``OSError``: somebody has it."""
+    """Reserve a port (0 for any) until it is evicted and return it. Raise ``OSError`` if it is in use."""
     _held.append(hold_port(port))
     while len(_held) > _MOST_HELD:
         _held.popleft().close()
@@ -49,31 +50,33 @@ def keep_port(port: int) -> int:
 
 
 def wait_until(what: str | Callable[[], str], condition: Callable[[], Any], seconds: float = PATIENCE) -> Any:
-    """Ask until the answer is true, and return it; fail with ``what`` when it takes too long."""
+    """Poll ``condition`` and return its first truthy result. On timeout, fail with ``what``."""
     end = time.monotonic() + seconds
     while True:
         found = condition()
         if found:
             return found
         if time.monotonic() > end:
-            raise AssertionError(f"not within {seconds} s: {what if isinstance(what, str) else what()}")
+            raise AssertionError(
+                f"timed out after {seconds} s waiting for: {what if isinstance(what, str) else what()}"
+            )
         time.sleep(0.02)
 
 
 def die_at(port: int, name: str) -> None:
-    """The member whose ``GOFAIL_HTTP`` has this port dies at the fail point of that name, with status 2."""
+    """Arm a failpoint through the ``GOFAIL_HTTP`` port, so that the member exits there with status 2."""
     request = urllib.request.Request(f"http://{HOST}:{port}/{name}", data=b"panic", method="PUT")
     with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
         assert answer.status == 204
 
 
 def environment() -> dict[str, str]:
-    """The process's environment without what would configure a member or a client."""
+    """Return the environment without the variables that configure members or clients."""
     return {key: value for key, value in os.environ.items() if not key.startswith(("ETCD", "ETCDCTL"))}
 
 
 class Member:
-    """One member: its command line, and its process when it runs."""
+    """One member: its command line and, once started, its process."""
 
     def __init__(self, name: str, client_port: int, peer_port: int, folder: Path, arguments: Sequence[str]):
         self.name = name
@@ -84,7 +87,7 @@ class Member:
         self.arguments = list(arguments)
         self.program = [sys.executable, "-m", "tercet"]
         self.process: subprocess.Popen[bytes] | None = None
-        self.tls: ssl.SSLContext | None = None  # of our own requests; None: they are plain
+        self.tls: ssl.SSLContext | None = None  # for the test's requests; None means plain HTTP
 
     @property
     def endpoint(self) -> str:
@@ -103,7 +106,7 @@ class Member:
             )  # fmt: skip
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Send a signal and wait for the end; the exit status."""
+        """Send a signal, wait for the process to exit, and return its exit status."""
         assert self.process is not None
         self.process.send_signal(number)
         return self.process.wait(PATIENCE)
@@ -112,7 +115,7 @@ class Member:
         return self.process is not None and self.process.poll() is None
 
     def http(self, path: str, body: dict[str, Any] | None = None, timeout: float = 30.0) -> Any:
-        """GET, or POST with a body; the JSON answer, or None when there is none."""
+        """Send a GET, or a POST if ``body`` is given. Return the JSON response, or None on failure."""
         data = None if body is None else json.dumps(body).encode()
         scheme = "http" if self.tls is None else "https"
         request = urllib.request.Request(f"{scheme}://{self.endpoint}{path}", data=data)
@@ -140,12 +143,12 @@ class Member:
 
     def status(self) -> dict[str, Any]:
         found = self.http("/v3/maintenance/status", {})
-        assert found is not None, f"{self.name} does not answer"
+        assert found is not None, f"{self.name} did not respond"
         return dict(found)
 
 
 class Cluster:
-    """Some members that know each other; a context manager that leaves nothing running."""
+    """A cluster of member processes. As a context manager, it starts them and kills them on exit."""
 
     def __init__(
         self,
@@ -198,8 +201,8 @@ class Cluster:
 
     def wait_healthy(self, members: Sequence[Member] | None = None) -> None:
         for member in members or self.members:
-            wait_until(f"{member.name} is healthy or ends", lambda m=member: m.healthy() or not m.running())
-            assert member.running(), f"{member.name} has ended:\n{member.log}"
+            wait_until(f"{member.name} is healthy or exits", lambda m=member: m.healthy() or not m.running())
+            assert member.running(), f"{member.name} exited:\n{member.log}"
             wait_until(f"{member.name} knows the cluster's version", member.knows_version)
 
     @property
@@ -207,7 +210,7 @@ class Cluster:
         return ",".join(member.endpoint for member in self.members)
 
     def leader(self) -> Member:
-        """The member that the running members agree on as leader."""
+        """Wait until the running members agree on a leader, and return it."""
 
         def agreed() -> Member | None:
             found = {}
@@ -223,8 +226,11 @@ class Cluster:
         return wait_until("the members agree on a leader", agreed)  # type: ignore[no-any-return]
 
     def etcdctl(self, *words: str, check: bool = True, stdin: str = "", timeout: float = PATIENCE) -> str:
-        """Run Debian's etcdctl against all members, or those that ``words`` name; its standard output."""
-        where = () if "--endpoints" in words else ("--endpoints", self.endpoints)  # given twice, both count
+        """Run etcdctl against all members, or the endpoints in ``words``, and return its stdout.
+
+        With ``check=False``, ignore the exit status and append stderr.
+        """
+        where = () if "--endpoints" in words else ("--endpoints", self.endpoints)  # repeated flags accumulate
         done = subprocess.run(
             ["etcdctl", *PATIENT_FLAGS, *where, *words],
             input=stdin, capture_output=True, text=True, timeout=timeout,

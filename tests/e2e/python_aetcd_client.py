@@ -1,4 +1,4 @@
-"""Uses a cluster through PyPI's aetcd (asyncio); run by the tests with its own Python.
+"""Exercise a cluster with the aetcd package (asyncio). Runs in the virtual environment that has it.
 
 Arguments: HOST PORT [USER PASSWORD].
 """
@@ -23,7 +23,7 @@ async def key_values(client):
     found = await client.get_prefix(b"ay/", sort_order="descend")
     check("prefix", [row.value for row in found] == [b"2", b"1"])
     check("replace", await client.replace(b"ay/a", b"1", b"3"))
-    check("replace of another value", not await client.replace(b"ay/a", b"1", b"4"))
+    check("replace with a wrong old value", not await client.replace(b"ay/a", b"1", b"4"))
     transactions = client.transactions
     succeeded, _ = await client.transaction(
         compare=[transactions.value(b"ay/a") == b"3"],
@@ -32,7 +32,7 @@ async def key_values(client):
     )
     check("transaction", succeeded and (await client.get(b"ay/a")).value == b"4")
     check("delete", (await client.delete(b"ay/a", prev_kv=True)).prev_kv.value == b"4")
-    check("delete of nothing", not getattr(await client.delete(b"ay/a"), "deleted", 0))
+    check("delete of a missing key", not getattr(await client.delete(b"ay/a"), "deleted", 0))
 
 
 async def watches(client):
@@ -72,10 +72,10 @@ async def denials(client, host, port, user):
         except aetcd.exceptions.ClientError as problem:
             check("permission denied", "permission denied" in str(problem))
         else:
-            check("a key of others is refused", False)
+            check("a forbidden key is rejected", False)
     try:
         async with aetcd.Client(host=host, port=port, username=user, password="wrong", timeout=90):
-            check("a wrong password is refused", False)
+            check("a wrong password is rejected", False)
     except aetcd.exceptions.ClientError as problem:
         check("wrong password", "invalid user ID or password" in str(problem))
 

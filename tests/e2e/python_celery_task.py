@@ -1,4 +1,4 @@
-"""A Celery worker and a task for it, over kombu's ``etcd://`` transport; arguments: HOST PORT."""
+"""Run a Celery worker and tasks over kombu's ``etcd://`` transport. Arguments: HOST PORT."""
 
 import sys
 import threading

@@ -1,6 +1,6 @@
-"""Uses a cluster through PyPI's etcd3; run by the tests with that package's own Python.
+"""Exercise a cluster with the etcd3 package. Runs in the virtual environment that has it.
 
-Arguments: HOST PORT [USER PASSWORD AUTHORITY CERTIFICATE KEY].
+Arguments: HOST PORT [USER PASSWORD CA_FILE CERT_FILE KEY_FILE].
 """
 
 import sys
@@ -23,7 +23,7 @@ def key_values(client):
     check("prefix", [v for v, _ in client.get_prefix("py/")] == [b"1", b"2"])
     check("replace", client.replace("py/a", "1", "3") and not client.replace("py/a", "1", "4"))
     check("put_if_not_exists", client.put_if_not_exists("py/c", "5"))
-    check("put_if_not_exists of a key", not client.put_if_not_exists("py/c", "6"))
+    check("put_if_not_exists of an existing key", not client.put_if_not_exists("py/c", "6"))
     succeeded, _ = client.transaction(
         compare=[client.transactions.value("py/a") == "3", client.transactions.version("py/b") > 0],
         success=[client.transactions.put("py/a", "4"), client.transactions.delete("py/b")],
@@ -72,7 +72,7 @@ def locks(client, connect):
     check("lock", held.acquire(timeout=60) and held.is_acquired())
     other = connect()
     rival = other.lock("pk", ttl=60)
-    check("a held lock is refused", not rival.acquire(timeout=1))
+    check("a held lock cannot be acquired", not rival.acquire(timeout=1))
     check("release", held.release())
     check("a released lock is free", rival.acquire(timeout=60) and rival.release())
     other.close()
@@ -85,13 +85,13 @@ def denials(client, connect):
         except Exception as problem:
             check("permission denied", "permission denied" in str(problem))
         else:
-            check("a key of others is refused", False)
+            check("a forbidden key is rejected", False)
     try:
         connect(password="wrong")
     except Exception as problem:
         check("wrong password", "invalid user ID or password" in str(problem))
     else:
-        check("a wrong password is refused", False)
+        check("a wrong password is rejected", False)
 
 
 def main():

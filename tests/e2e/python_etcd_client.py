@@ -1,4 +1,4 @@
-"""Uses API 2 through PyPI's python-etcd, and kombu's broker on top of it; arguments: HOST PORT."""
+"""Exercise the v2 API with python-etcd and kombu's broker on top of it. Arguments: HOST PORT."""
 
 import sys
 import threading
@@ -29,7 +29,7 @@ def keys(client):
         client.read("/py/none")
     except etcd.EtcdKeyNotFound:
         check("key not found", True)
-    short = client.write("/py/short", "x", ttl=1)  # perhaps it is gone before anybody watches
+    short = client.write("/py/short", "x", ttl=1)  # may expire before the watch starts
     gone = client.read("/py/short", wait=True, waitIndex=short.modifiedIndex + 1, timeout=60)
     check("expired", gone.action == "expire")
     check("members", len(client.members) == 3 and client.leader["name"])
@@ -37,7 +37,7 @@ def keys(client):
 
 
 def watching(client, other):
-    """Whoever goes on from the index after the last event misses nothing."""
+    """Check that a watch that resumes after the last event's index misses no event."""
     begin = other.write("/w/a", "0").modifiedIndex + 1
     told = []
 

@@ -1,7 +1,7 @@
-"""A member on a slow disk, which does not answer at all while the file named by STUCK_DISK exists.
+"""Run a member with a slow disk that hangs while the file named by ``STUCK_DISK`` exists.
 
-Run as a program. Now and then a member syncs in its own loop, to see whether its disk has become quick; such
-a sync is only slow, so that the member lives on while its log is stuck.
+A member occasionally calls fsync on its event loop to probe whether the disk has become fast. Those calls are
+only delayed, so the member stays responsive while its WAL is stalled.
 """
 
 from __future__ import annotations

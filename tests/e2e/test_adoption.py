@@ -1,4 +1,4 @@
-"""Swap the binary: members of Tercet go on in the data directories that members of etcd have left."""
+"""In-place migration: Tercet members start from data directories written by etcd."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def run_as(cluster: Cluster, program: str) -> None:
 
 
 def old_key(cluster: Cluster, path: str, form: bytes | None = None) -> str:
-    """Read or write a key of API 2."""
+    """Read or write a key through the v2 API."""
     method = "GET" if form is None else "PUT"
     url = f"http://{cluster.members[0].endpoint}/v2/keys/{path}"
     with urllib.request.urlopen(urllib.request.Request(url, form, method=method), timeout=PATIENCE) as answer:
         return str(answer.read().decode())
 
 
-def test_a_log_with_a_folder_of_its_own_is_taken_over_there(tmp_path: Path) -> None:
+def test_separate_wal_dir_is_adopted_in_place(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, token="swap", flags=("--wal-dir", str(tmp_path / "log")))
     run_as(cluster, "etcd")
     with cluster:
@@ -56,10 +56,10 @@ def test_a_log_with_a_folder_of_its_own_is_taken_over_there(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 @pytest.mark.parametrize("size", [1, 3])
-def test_everything_acknowledged_by_etcd_is_there_afterwards(
+def test_adoption_preserves_every_write_acknowledged_by_etcd(
     tmp_path: Path, size: int, number: signal.Signals
 ) -> None:
-    """A killed etcd leaves entries in its log that its database has not seen."""
+    """A killed etcd leaves WAL entries that its backend has not applied."""
     cluster = Cluster(tmp_path, size, token="swap", flags=("--enable-v2", "--snapshot-count", "20"))
     run_as(cluster, "etcd")
     with cluster:
@@ -100,8 +100,8 @@ def test_everything_acknowledged_by_etcd_is_there_afterwards(
         assert cluster.etcdctl("get", "key/new", "--print-value-only") == "1\n"
 
 
-def test_a_directory_whose_database_has_seen_nothing_is_taken_over_from_its_log_alone(tmp_path: Path) -> None:
-    """Its first entries say who the members are."""
+def test_directory_with_an_empty_backend_is_adopted_from_the_wal(tmp_path: Path) -> None:
+    """The membership comes from the first WAL entries."""
     cluster = Cluster(tmp_path, 3, token="swap")
     for member in cluster.members:
         member.program = ["etcd", "--backend-batch-interval=1h"]
@@ -118,9 +118,9 @@ def test_a_directory_whose_database_has_seen_nothing_is_taken_over_from_its_log_
 
 @pytest.fixture(scope="module")
 def etcds_files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
-    """What an etcd has left that was killed while its database lagged behind its log, by path.
+    """Return the files, by path, of an etcd that was killed while its backend lagged behind its WAL.
 
-    But for the zeros at the end of its log, 64 MiB that every simulated disk would hold.
+    The 64 MiB of zeros at the end of the WAL are trimmed, because every simulated disk would store them.
     """
     cluster = Cluster(tmp_path_factory.mktemp("left"), token="swap")
     run_as(cluster, "etcd")
@@ -143,7 +143,7 @@ def etcds_files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
 
 
 class TakeOver:
-    """One host whose disk holds etcd's files, and a member that takes them over."""
+    """A simulated host that adopts the etcd files on its disk."""
 
     def __init__(self, seed: int, files: dict[str, bytes]) -> None:
         self.sim = SimWorld(seed, ("n",))
@@ -159,7 +159,7 @@ class TakeOver:
         await adopt_etcd_directory(world, "/data", "/data/member/wal")
 
     async def read(self, world: World) -> None:
-        """What a member would go on from: keys of the backend, entries of the log."""
+        """Record the state that a member would start from: backend key count and log entries."""
         identity = read_log(
             (path, world.disk.read(path)) for path in sorted(self.sim.host("n").disk.files)
             if "wal.etcd" in path and path.endswith(".wal")
@@ -172,7 +172,7 @@ class TakeOver:
         self.found = keys, [(entry.index, entry.data) for entry in log.entries]
 
     async def run(self, operation: str, crash_at: int) -> bool:
-        """Crash the first attempt at that operation; whether it came so far."""
+        """Crash the first attempt at operation number ``crash_at``; return whether it got that far."""
         sim = self.sim
         await sim.start("n", self.place).done.wait()
         host = sim.host("n")
@@ -182,13 +182,13 @@ class TakeOver:
         host.disarm()
         sim.crash("n")
         self.check_unharmed()
-        for program in (self.adopt, self.adopt, self.read):  # the second finds nothing to do
+        for program in (self.adopt, self.adopt, self.read):  # the second adoption is a no-op
             await sim.start("n", program).done.wait()
         self.check_unharmed()
         return crashed
 
     def check_unharmed(self) -> None:
-        """Each of etcd's files is where it was, or in the folder for its log; what is in it is the same."""
+        """Assert that each etcd file is unchanged, at its original path or in ``wal.etcd``."""
         now = self.sim.host("n").disk.files
         for path, data in self.files.items():
             places = (path, path.replace("/wal/", "/wal.etcd/"))
@@ -196,8 +196,10 @@ class TakeOver:
 
 
 @pytest.mark.parametrize("operation", ["disk", "sync"])
-def test_a_take_over_may_be_cut_short_at_any_moment(etcds_files: dict[str, bytes], operation: str) -> None:
-    """At every operation on the disk: etcd's files are all there, and the next start has everything."""
+def test_adoption_survives_a_crash_at_any_disk_operation(
+    etcds_files: dict[str, bytes], operation: str
+) -> None:
+    """After each crash, etcd's files are intact and the next start recovers all data."""
     whole = TakeOver(1, etcds_files)
     whole.sim.run(whole.run, operation, 10_000)
     assert whole.found is not None
@@ -212,10 +214,10 @@ def test_a_take_over_may_be_cut_short_at_any_moment(etcds_files: dict[str, bytes
     assert crash_at > {"disk": 15, "sync": 4}[operation]
 
 
-def test_a_log_that_ends_with_what_we_cannot_carry_out_is_refused_and_left_as_it_was(tmp_path: Path) -> None:
+def test_wal_with_unsupported_pending_entries_is_rejected_untouched(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1, token="swap")
     member = cluster.members[0]
-    member.program = ["etcd", "--backend-batch-interval=1h"]  # the database sees nothing before the kill
+    member.program = ["etcd", "--backend-batch-interval=1h"]  # no backend commit before the kill
     with cluster:
         cluster.etcdctl("user", "add", "joe:pw")
         member.stop(signal.SIGKILL)
@@ -225,7 +227,7 @@ def test_a_log_that_ends_with_what_we_cannot_carry_out_is_refused_and_left_as_it
     member.start()
     assert member.process is not None
     assert member.process.wait(PATIENCE) == 1
-    assert "let etcd start and stop once more" in member.log
+    assert "start and stop etcd once more" in member.log
     assert sorted(path.name for path in folder.iterdir()) == before
     run_as(cluster, "etcd")
     with cluster:
@@ -237,9 +239,7 @@ def test_a_log_that_ends_with_what_we_cannot_carry_out_is_refused_and_left_as_it
 
 
 @pytest.mark.parametrize(("backup", "program"), [("etcdctl", "tercet"), ("tercetctl", "etcd")])
-def test_a_backup_of_either_program_starts_as_a_cluster_of_its_own(
-    tmp_path: Path, backup: str, program: str
-) -> None:
+def test_v2_backup_from_either_tool_starts_a_new_cluster(tmp_path: Path, backup: str, program: str) -> None:
     old, new = (Cluster(tmp_path / name, flags=("--enable-v2",)) for name in ("old", "new"))
     run_as(old, "etcd")
     run_as(new, program)

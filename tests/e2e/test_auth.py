@@ -1,4 +1,4 @@
-"""Authentication as users meet it: Debian's etcdctl, PyPI's etcd3, certificates that name their user."""
+"""Authentication end to end: etcdctl, the etcd3 package and client certificate common names."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from ..conftest import missing_program
-from ..net.tls.files import Authority
+from ..net.tls.certificates import Authority
 from .processes import HOST, PATIENCE, PATIENT_FLAGS, Cluster, environment
 
 HERE = Path(__file__).parent
@@ -24,7 +24,7 @@ _ALICE = ("--user", "alice:apw")
 
 
 def furnish(cluster: Cluster) -> None:
-    """Users root and alice, who may do everything below app/; authentication is on."""
+    """Create root and alice, who has read-write access to ``app/``, and enable authentication."""
     for command in (
         ("user", "add", "root:rpw"),
         ("user", "add", "alice:apw"),
@@ -45,14 +45,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def failure(cluster: Cluster, *command: str) -> str:
-    """What a command that must fail says."""
+    """Run a command that must fail, and return its output."""
     said = cluster.etcdctl(*command, check=False)
     assert "Error" in said
     return said
 
 
 @pytest.mark.needs("etcdctl")
-def test_etcdctl_does_what_its_user_may_on_every_member(cluster: Cluster) -> None:
+def test_every_member_enforces_permissions_for_etcdctl(cluster: Cluster) -> None:
     for member in cluster.members:
         at = ("--endpoints", member.endpoint)
         assert cluster.etcdctl(*at, *_ALICE, "put", "app/a", member.name) == "OK\n"
@@ -65,7 +65,7 @@ def test_etcdctl_does_what_its_user_may_on_every_member(cluster: Cluster) -> Non
 
 
 @pytest.mark.needs("etcdctl")
-def test_a_restarted_member_remembers_users_and_roles(cluster: Cluster) -> None:
+def test_users_and_roles_survive_a_restart(cluster: Cluster) -> None:
     member = cluster.members[1]
     member.stop()
     member.start()
@@ -76,7 +76,7 @@ def test_a_restarted_member_remembers_users_and_roles(cluster: Cluster) -> None:
 
 
 @pytest.mark.needs("etcdctl")
-def test_the_gateway_takes_tokens(cluster: Cluster) -> None:
+def test_gateway_accepts_tokens(cluster: Cluster) -> None:
     url = f"http://{cluster.members[0].endpoint}/v3"
 
     def post(path: str, body: dict[str, str], token: str = "") -> tuple[int, dict[str, object]]:
@@ -100,7 +100,7 @@ def test_the_gateway_takes_tokens(cluster: Cluster) -> None:
     assert post("kv/range", {"key": "b3RoZXI="}, token)[0] == 403
 
 
-# This package sends tokens over TLS alone.
+# This package sends tokens only over TLS.
 _PYTHON_CLIENT = """
 import sys, etcd3
 host, port, authority, certificate, key = sys.argv[1:]
@@ -118,7 +118,7 @@ except Exception as error:
 
 
 @pytest.mark.needs("etcdctl")
-def test_a_common_name_is_a_user_on_grpc_nobody_on_the_gateway_and_less_than_a_token(tmp_path: Path) -> None:
+def test_common_name_authenticates_only_grpc_and_a_token_overrides_it(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server = authority.sign("server", hosts=[HOST])
     people = {name: authority.sign(name) for name in ("root", "alice", "mallory")}
@@ -165,7 +165,7 @@ def test_a_common_name_is_a_user_on_grpc_nobody_on_the_gateway_and_less_than_a_t
         assert "user name is empty" in caught.value.read().decode()
         python = TOOLS / "python-etcd3" / "bin" / "python"
         if not python.exists():
-            missing_program("PyPI's etcd3 is not installed; `make tools` does it")
+            missing_program("PyPI's etcd3 is not installed; run `make tools`")
         shown = (authority.file, people["mallory"].cert_file, people["mallory"].key_file)
         port = str(cluster.members[0].client_port)
         done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Wrong starts and damaged data: one clear line and an exit status each time, nothing lost."""
+"""Invalid invocations and corrupt data produce a clear error and exit status, and lose no data."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ def count(member: Member) -> int:
 
 
 def last_line(text: str) -> str:
-    """What a program says of its end; steps that help may follow."""
+    """Return the final error line, ignoring any recovery hints after it."""
     lines = text.strip().splitlines()
     return next((line for line in reversed(lines) if line.startswith("tercet: ")), lines[-1])
 
 
-def test_an_unknown_flag_shows_the_usage_and_exits_with_2(tmp_path: Path) -> None:
+def test_unknown_flag_prints_usage_and_exits_with_2(tmp_path: Path) -> None:
     done = run("-nope", cwd=tmp_path)
     assert done.returncode == 2
     assert done.stderr.startswith("flag provided but not defined: -nope\nUsage:")
     assert len(done.stderr.splitlines()) < 10, "the error scrolls out of sight"
 
 
-def test_a_configuration_that_cannot_work_is_one_line_and_exits_with_1(tmp_path: Path) -> None:
+def test_invalid_configuration_prints_one_line_and_exits_with_1(tmp_path: Path) -> None:
     done = run("--election-timeout", "100", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == (
@@ -61,26 +61,27 @@ def test_a_configuration_that_cannot_work_is_one_line_and_exits_with_1(tmp_path:
     )
 
 
-def test_the_version_is_on_the_first_line(tmp_path: Path) -> None:
+def test_version_is_printed_on_the_first_line(tmp_path: Path) -> None:
     done = run("--version", cwd=tmp_path)
     assert (done.returncode, done.stdout.splitlines()[0]) == (0, "etcd Version: 3.4.35")
 
 
-def test_an_unknown_command_is_named(tmp_path: Path) -> None:
+def test_unknown_command_is_reported(tmp_path: Path) -> None:
     done = run("nonsense", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (1, "tercet: unknown command 'nonsense'; see 'tercet --help'\n")
 
 
-def test_a_cluster_that_nobody_runs_is_no_traceback(tmp_path: Path) -> None:
+def test_campaign_reports_an_unreachable_cluster_without_a_traceback(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     words = ("--endpoints", f"{HOST}:{port}", "--seeds", "1..1", "--seconds", "0.1")
     done = run("campaign", "run", *words, cwd=tmp_path)
     assert done.returncode == 2
-    assert done.stderr.splitlines()[-1].startswith(f"tercet campaign: no connection to http://{HOST}:{port}")
+    expected = f"tercet campaign: timed out connecting to http://{HOST}:{port}"
+    assert done.stderr.splitlines()[-1].startswith(expected)
     assert "Traceback" not in done.stderr
 
 
-def test_an_occupied_port_is_named(tmp_path: Path) -> None:
+def test_port_in_use_is_reported(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind((HOST, 0))
         taken.listen()
@@ -92,21 +93,21 @@ def test_an_occupied_port_is_named(tmp_path: Path) -> None:
     assert "address already in use" in last_line(done.stderr)
     assert str(port) in last_line(done.stderr)
     _, holder, flag = done.stderr.splitlines()[-3:]
-    assert "listens there already. Stop that, or take another port" in holder
-    assert flag == f"The address is that of --listen-client-urls={url}"
+    assert "is already listening on this address. Stop it or use another port" in holder
+    assert flag == f"The address comes from --listen-client-urls={url}"
     assert not (tmp_path / "default.etcd").exists()
 
 
-def test_a_file_in_the_place_of_the_data_directory_is_named(tmp_path: Path) -> None:
+def test_file_in_place_of_a_data_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "data" / "member").mkdir(parents=True)
     (tmp_path / "data" / "member" / "wal").touch()
     done = run("--listen-peer-urls", f"http://{HOST}:0", "--data-dir", "data", cwd=tmp_path)
     assert done.returncode == 1
     assert last_line(done.stderr).startswith("tercet: ")
-    assert "--data-dir=data must name a folder" in done.stderr.splitlines()[-1]
+    assert "--data-dir=data must be a directory" in done.stderr.splitlines()[-1]
 
 
-def test_a_data_directory_of_another_cluster_is_refused_and_left_alone(tmp_path: Path) -> None:
+def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     with Cluster(tmp_path / "one", 1, token="one") as first:
         assert put(first.members[0], "mine")
         first.members[0].stop()
@@ -122,7 +123,7 @@ def test_a_data_directory_of_another_cluster_is_refused_and_left_alone(tmp_path:
         assert count(first.members[0]) == 1
 
 
-def test_a_member_that_lost_its_data_directory_is_refused_and_the_others_serve(tmp_path: Path) -> None:
+def test_member_with_lost_data_is_rejected_while_the_others_serve(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         first, second, lost = cluster.members
         assert put(first, "kept")
@@ -136,13 +137,13 @@ def test_a_member_that_lost_its_data_directory_is_refused_and_the_others_serve(t
         assert count(first) == 2
 
 
-def test_joining_a_cluster_of_which_nobody_answers_is_refused(tmp_path: Path) -> None:
+def test_joining_an_unreachable_cluster_fails(tmp_path: Path) -> None:
     done = run("--initial-cluster-state", "existing", cwd=tmp_path)
     assert done.returncode == 1
     assert "could not retrieve cluster information from the given URLs" in last_line(done.stderr)
 
 
-def test_a_corrupt_record_in_the_middle_of_the_log_stops_the_member(tmp_path: Path) -> None:
+def test_corrupt_record_in_the_middle_of_the_wal_prevents_startup(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         member = cluster.members[0]
         for number in range(50):
@@ -160,13 +161,15 @@ def test_a_corrupt_record_in_the_middle_of_the_log_stops_the_member(tmp_path: Pa
         assert segment.name in line
         assert line.startswith("tercet: ")
         assert "Traceback" not in member.log
-        assert segment.read_bytes() == bytes(data)  # evidence is not touched
+        assert segment.read_bytes() == bytes(data)  # the corrupt file is left unchanged
 
 
-def test_a_torn_tail_of_the_log_is_cut_and_the_rest_served(
+def test_torn_wal_tail_is_truncated_and_earlier_writes_are_served(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It dies before the last entry is applied: what was applied is never torn, or the member says so."""
+    """Crash before the last entry is applied, because the loss of an applied entry is reported as an
+    error.
+    """
     (port,) = free_ports(1)
     monkeypatch.setitem(os.environ, "GOFAIL_HTTP", f"{HOST}:{port}")
     with Cluster(tmp_path, 1) as cluster:
@@ -186,13 +189,13 @@ def test_a_torn_tail_of_the_log_is_cut_and_the_rest_served(
         assert count(member) == 19
 
 
-def test_a_full_disk_stops_the_member_and_loses_nothing(tmp_path: Path) -> None:
+def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> None:
     folder = tmp_path / "disk"
     folder.mkdir()
     mount = ["unshare", "-rm", "mount", "-t", "tmpfs", "tmpfs", str(folder)]
     probe = subprocess.run(mount, capture_output=True)
     if probe.returncode != 0:
-        missing_program("no small disk can be mounted here (unshare -rm)")
+        missing_program("this host does not allow mounting a tmpfs (unshare -rm)")
     cluster = Cluster(folder, 1)
     member = cluster.members[0]
     member.log_path = tmp_path / "log"
@@ -213,7 +216,7 @@ def test_a_full_disk_stops_the_member_and_loses_nothing(tmp_path: Path) -> None:
         while acknowledged < 200 and put(member, f"key{acknowledged}", value):
             acknowledged += 1
         assert 30 < acknowledged < 200
-        wait_until("the member ends", lambda: "ended with 1" in member.log)
+        wait_until("the member exits", lambda: "ended with 1" in member.log)
         assert "no space left" in member.log
         assert "Traceback" not in member.log
         cluster.wait_healthy()
@@ -222,7 +225,7 @@ def test_a_full_disk_stops_the_member_and_loses_nothing(tmp_path: Path) -> None:
         cluster.end()
 
 
-def test_garbage_on_both_ports_disturbs_nobody(tmp_path: Path) -> None:
+def test_garbage_on_client_and_peer_ports_is_harmless(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         member = cluster.members[0]
         peer_port = int(member.arguments[member.arguments.index("--listen-peer-urls") + 1].rsplit(":", 1)[1])
@@ -242,7 +245,7 @@ def test_garbage_on_both_ports_disturbs_nobody(tmp_path: Path) -> None:
                         connection.shutdown(socket.SHUT_WR)
                         while connection.recv(65536):
                             assert time.monotonic() < deadline
-                    except OSError as problem:  # it has had enough, at whichever of the three that is noticed
+                    except OSError as problem:  # the server closed; any of the three calls may fail
                         assert problem.errno in (errno.ECONNRESET, errno.EPIPE, errno.ENOTCONN)
         assert put(member, "after")
         log = [json.loads(line) for line in member.log.splitlines()]

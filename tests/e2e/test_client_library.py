@@ -197,7 +197,7 @@ async def test_ranges_conditions_and_compaction(cluster: Cluster) -> None:
         assert await db.delete(prefix="kv/") == 3
 
 
-async def test_the_same_code_runs_on_trio_and_on_asyncio(cluster: Cluster) -> None:
+async def test_same_code_runs_on_trio_and_asyncio(cluster: Cluster) -> None:
     async def use(name: str) -> list[str | None]:
         async with connect(cluster) as db:
             since = await db.put(f"{name}/a", "1")
@@ -216,7 +216,7 @@ async def test_the_same_code_runs_on_trio_and_on_asyncio(cluster: Cluster) -> No
     assert await trio.to_thread.run_sync(asyncio.run, use("asyncio")) == ["2", None]
 
 
-def test_asyncio_errors_cancellation_and_functions_cross_over(cluster: Cluster) -> None:
+def test_asyncio_bridge_propagates_errors_cancellation_and_callbacks(cluster: Cluster) -> None:
     async def main() -> None:
         async with connect(cluster) as db:
             with pytest.raises(KeyError, match="mine"):
@@ -241,7 +241,7 @@ def test_asyncio_errors_cancellation_and_functions_cross_over(cluster: Cluster) 
     asyncio.run(main())
 
 
-def test_asyncio_a_body_is_cancelled_when_its_lease_is_lost(cluster: Cluster) -> None:
+def test_asyncio_body_is_cancelled_when_its_lease_is_lost(cluster: Cluster) -> None:
     async def main() -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -280,7 +280,7 @@ def test_asyncio_blocked_loop_loses_its_lock_and_registration(cluster: Cluster) 
 
 
 @pytest.mark.needs("etcdctl")
-async def test_etcdctl_stands_in_the_same_line(cluster: Cluster) -> None:
+async def test_etcdctl_lock_waits_for_the_client_library_lock(cluster: Cluster) -> None:
     command = ["etcdctl", *PATIENT_FLAGS, "--endpoints", cluster.endpoints, "lock", "shared", "echo", "mine"]
     variables = environment() | {"ETCDCTL_API": "3"}
     done: list[subprocess.CompletedProcess[bytes]] = []

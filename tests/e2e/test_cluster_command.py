@@ -1,4 +1,4 @@
-"""``tercet cluster``: one command, three members, a clean end."""
+"""``tercet cluster``: start, operate and stop a local three-member cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .processes import PATIENCE, PATIENT, environment, free_ports, keep_port, wa
 
 
 class Launcher:
-    """The command as a process, with what it printed."""
+    """A ``tercet cluster`` process and its output."""
 
     def __init__(self, folder: Path, port: int) -> None:
         self.out = folder / "out"
@@ -45,7 +45,7 @@ class Launcher:
 
 @pytest.fixture
 def port() -> int:
-    """A port with the ports of the other members and of the peers free, too."""
+    """Return a first client port for which all client and peer ports of the cluster are free."""
 
     def found() -> int | None:
         (first,) = free_ports(1)
@@ -91,10 +91,10 @@ def assert_foreign_pages_are_rejected(port: int) -> None:
 
 
 @pytest.mark.needs("etcdctl")
-def test_the_cluster_greets_serves_and_keeps_its_data(tmp_path: Path, port: int) -> None:
+def test_cluster_prints_a_banner_serves_and_persists_its_data(tmp_path: Path, port: int) -> None:
     launcher = Launcher(tmp_path, port)
     try:
-        wait_until("the greeting", lambda: "Ctrl-C stops the cluster" in launcher.text)
+        wait_until("the startup banner", lambda: "Ctrl-C stops the cluster" in launcher.text)
         assert len(re.findall(r"^  n[123] .* leader$", launcher.text, re.MULTILINE)) == 1
         put, get, status = re.findall(r"^  (etcdctl --endpoints \S+ .*)$", launcher.text, re.MULTILINE)
         shell = environment() | PATIENT | {"ETCDCTL_API": "3"}
@@ -112,54 +112,56 @@ def test_the_cluster_greets_serves_and_keeps_its_data(tmp_path: Path, port: int)
         assert launcher.stop() == 0
         assert launcher.text.endswith("\nstopping ...\nstopped\n")
         launcher = Launcher(tmp_path, port)
-        wait_until("the second greeting", lambda: launcher.text.count("Ctrl-C stops the cluster") == 2)
+        wait_until("the second startup banner", lambda: launcher.text.count("Ctrl-C stops the cluster") == 2)
         assert subprocess.check_output(get.split(), env=shell, text=True) == "hello\nworld\n"
     finally:
         assert launcher.stop() == 0
 
 
 def shown(launcher: Launcher, pattern: str) -> str:
-    """What the newest match of a pattern says, as soon as there is one."""
+    """Wait until the output matches ``pattern``, and return the last match."""
     found = wait_until(pattern, lambda: re.findall(pattern, launcher.text))
     return str(found[-1])
 
 
 def members_of(port: int) -> dict[str, str]:
-    """Ids by name."""
+    """Return the member IDs by name."""
     request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/cluster/member/list", data=b"{}")
     with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
         return {row.get("name", ""): row["ID"] for row in json.load(answer)["members"]}
 
 
-def test_a_member_that_dies_is_mended_by_what_the_messages_say(tmp_path: Path, port: int) -> None:
-    """Killed by hand, then removed for good; the next start knows who is left, and fills the place."""
+def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: int) -> None:
+    """Kill a member, then remove it. The next launch starts the remaining members and can replace it."""
     launcher = Launcher(tmp_path, port)
 
     def run(command: str) -> str:
         return subprocess.run(command.split(), capture_output=True, text=True, timeout=PATIENCE).stdout
 
     try:
-        wait_until("the greeting", lambda: "Ctrl-C stops the cluster" in launcher.text)
+        wait_until("the startup banner", lambda: "Ctrl-C stops the cluster" in launcher.text)
         children = Path(f"/proc/{launcher.process.pid}/task/{launcher.process.pid}/children")
         os.kill(int(children.read_text().split()[1]), signal.SIGKILL)
-        again = shown(launcher, r"n2 was killed \(SIGKILL\). 2 of 3 left: still serves.*\n.*again: (.*)")
-        assert "n2 runs again. All 3 run." in run(again)
+        again = shown(launcher, r"n2 was killed \(SIGKILL\). Available \(2/3 up\).*\n.*Restart it: (.*)")
+        assert "n2 is running again. All 3 members are up." in run(again)
 
         body = json.dumps({"ID": members_of(port)["n2"]}).encode()
         wait_until("n2 is removed", lambda: removed(port, body))
-        replace = shown(launcher, r"n2 was removed from the cluster .*All 2 run.\n.*place: (.*)")
+        replace = shown(launcher, r"n2 was removed from the cluster .*All 2 members are up.\n.*it: (.*)")
         assert launcher.stop() == 0
 
         launcher = Launcher(tmp_path, port)
-        wait_until("the second greeting", lambda: launcher.text.count("Ctrl-C stops the cluster") == 2)
+        wait_until("the second startup banner", lambda: launcher.text.count("Ctrl-C stops the cluster") == 2)
         assert sorted(members_of(port)) == ["n1", "n3"]
         turn_on_authentication(port)
         assert "--user root" in run(replace)
         assert "root cannot log in" in run(f"{replace} --user root:wrong")
         assert "n2 was replaced by a new member" in run(f"{replace} --user root:secret")
-        wait_until("it has told its name", lambda: sorted(members_of(port)) == ["n1", "n2", "n3"])
+        wait_until(
+            "the new member has published its name", lambda: sorted(members_of(port)) == ["n1", "n2", "n3"]
+        )
         paused = run(replace.replace("replace", "pause"))
-        assert "n2 is paused" in paused and "one more loss stops it" in paused
+        assert "n2 is paused" in paused and "tolerates no more failures" in paused
     finally:
         assert launcher.stop() == 0
 
@@ -176,7 +178,7 @@ def turn_on_authentication(port: int) -> None:
 
 
 def removed(port: int, body: bytes) -> bool:
-    """The cluster allows it once all have been connected for some time."""
+    """Try to remove a member. This is rejected until all members have been connected for a while."""
     request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/cluster/member/remove", data=body)
     try:
         with urllib.request.urlopen(request, timeout=PATIENCE):
@@ -185,20 +187,20 @@ def removed(port: int, body: bytes) -> bool:
         return False
 
 
-def test_a_cluster_that_does_not_run_cannot_be_asked_for_anything(tmp_path: Path) -> None:
+def test_subcommand_fails_when_no_cluster_is_running(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tercet", "cluster", "kill", "n1"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 1
-    assert f"no cluster runs in {tmp_path}/tercet-data. Start it with 'tercet cluster'" in done.stderr
+    assert f"no cluster is running in {tmp_path}/tercet-data. Start one with 'tercet cluster'" in done.stderr
 
 
-def test_the_customary_ports_are_the_default() -> None:
+def test_default_ports_follow_etcd_convention() -> None:
     assert [(plan.name, plan.ports) for plan in lay_out(Path("data"))] == [
         ("n1", (2379, 2380)), ("n2", (22379, 22380)), ("n3", (32379, 32380)),
     ]  # fmt: skip
 
 
-def test_a_leader_that_is_long_in_coming_is_greeted_all_the_same(
+def test_banner_is_printed_even_if_the_election_is_slow(
     tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(launching, "READY_SECONDS", 0.0)

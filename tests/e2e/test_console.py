@@ -1,4 +1,4 @@
-"""The console at /ui, in Chromium, on three members that are what people run."""
+"""End-to-end tests of the console at /ui, with Chromium and 3 real member processes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def page(cluster: Cluster, browser: Browser) -> Browser:
 
 
 def click(page: Browser, text: str) -> None:
-    """Click the button or link that says so, when it is there."""
+    """Wait for the button whose label starts with ``text`` and click it."""
     buttons = "[...document.querySelectorAll('button')]"
     find = f"{buttons}.find(one => one.textContent.startsWith({json.dumps(text)}))"
     page.wait(f"Boolean({find})")
@@ -61,7 +61,7 @@ def click(page: Browser, text: str) -> None:
 
 
 def go_to_key(page: Browser, key: str) -> None:
-    """As somebody does who has no mouse."""
+    """Navigate to a key using only the keyboard."""
     page.press("2")
     page.wait("document.getElementById('tree') !== null")
     page.press("/")
@@ -70,30 +70,30 @@ def go_to_key(page: Browser, key: str) -> None:
     page.wait(f"document.querySelector('#value h2')?.textContent === {json.dumps(key)}")
 
 
-def test_the_page_is_small_whole_and_asks_nobody_else(cluster: Cluster, page: Browser) -> None:
+def test_page_is_small_and_makes_no_external_requests(cluster: Cluster, page: Browser) -> None:
     with urllib.request.urlopen(f"http://{cluster.members[0].endpoint}/ui") as answer:
         assert len(answer.read()) < 300_000
         assert "default-src 'none'" in answer.headers["Content-Security-Policy"]
     asked = page.evaluate("performance.getEntriesByType('resource').map(one => one.name)")
     assert asked and all(name.startswith(f"http://{cluster.members[0].endpoint}/") for name in asked)
-    page.wait("document.getElementById('outlook').innerText.startsWith('All is well')")
+    page.wait("document.getElementById('outlook').innerText.startsWith('Healthy')")
     page.wait("document.querySelectorAll('[data-role=leader]').length === 1")
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [390, 1440])
-def test_nothing_sticks_out(page: Browser, width: int, scheme: str) -> None:
+def test_layout_does_not_overflow_in_either_color_scheme(page: Browser, width: int, scheme: str) -> None:
     page.emulate(width, 844, scheme)
     for view in ("members", "keys", "leases", "raft"):
         page.evaluate(f"location.hash = '{view}'")
-        page.wait(f"document.body.dataset.view === '{view}' && !{TEXT}.startsWith('Asking')")
+        page.wait(f"document.body.dataset.view === '{view}' && !{TEXT}.startsWith('Loading')")
         assert page.evaluate("document.documentElement.scrollWidth") <= width
     dark = page.evaluate("getComputedStyle(document.body).backgroundColor") == "rgb(20, 20, 27)"
     assert dark == (scheme == "dark")
     page.emulate(1440, 900, "light")
 
 
-def test_a_key_shows_its_value_its_past_and_changes_as_they_come(cluster: Cluster, page: Browser) -> None:
+def test_key_view_shows_value_history_and_live_changes(cluster: Cluster, page: Browser) -> None:
     go_to_key(page, "app/settings")
     page.wait("document.querySelectorAll('.past li').length === 2")
     changes = "document.querySelector(`.change .${kind}`).innerText.trim()"
@@ -103,7 +103,7 @@ def test_a_key_shows_its_value_its_past_and_changes_as_they_come(cluster: Cluste
     page.wait("document.querySelector('.content').textContent === 'now text'")
 
 
-def test_what_keys_and_values_hold_is_shown_and_never_run(cluster: Cluster, page: Browser) -> None:
+def test_markup_in_keys_and_values_is_escaped(cluster: Cluster, page: Browser) -> None:
     go_to_key(page, f"app/{VILE}")
     shown = page.evaluate("document.querySelector('.content').textContent")
     assert shown == f"<script>document.title = 'taken'</script>{VILE}"
@@ -113,10 +113,10 @@ def test_what_keys_and_values_hold_is_shown_and_never_run(cluster: Cluster, page
     page.evaluate(f"{row}.click()")
     page.wait("document.querySelector('.content')?.dataset.as === 'bytes'")
     assert page.evaluate("document.querySelector('.content').textContent").startswith("00000000  00 01 02 03")
-    assert "left)" in page.evaluate(TEXT)  # not a megabyte at once
+    assert "left)" in page.evaluate(TEXT)  # the 1 MB value is paginated
 
 
-def test_the_tree_of_api_2_stands_beside(cluster: Cluster, page: Browser) -> None:
+def test_v2_keys_are_shown_in_a_separate_tree(cluster: Cluster, page: Browser) -> None:
     def put_old(value: str) -> None:
         address = f"http://{cluster.members[1].endpoint}/v2/keys/old/colour"
         request = urllib.request.Request(address, data=f"value={value}".encode(), method="PUT")
@@ -124,7 +124,7 @@ def test_the_tree_of_api_2_stands_beside(cluster: Cluster, page: Browser) -> Non
 
     put_old("blue")
     page.press("2")
-    click(page, "API 2")
+    click(page, "v2 API")
     page.wait(f"{TEXT}.includes('old/')")
     page.press("/")
     page.type("old/colour")
@@ -134,7 +134,7 @@ def test_the_tree_of_api_2_stands_beside(cluster: Cluster, page: Browser) -> Non
     page.wait("document.querySelector('.content')?.textContent === 'green'")
 
 
-def test_nothing_is_written_before_somebody_allows_it(cluster: Cluster, page: Browser) -> None:
+def test_write_controls_appear_only_after_allowing_changes(cluster: Cluster, page: Browser) -> None:
     put(cluster.members[0], "doomed", "old")
     go_to_key(page, "doomed")
     page.wait("document.querySelector('.content')?.textContent === 'old'")
@@ -150,10 +150,10 @@ def test_nothing_is_written_before_somebody_allows_it(cluster: Cluster, page: Br
     page.evaluate("document.querySelector('dialog input').focus()")
     page.type("doomed")
     page.press("Enter")
-    page.wait(f"{TEXT}.includes('There is no such key')")
+    page.wait(f"{TEXT}.includes('Key not found')")
 
 
-def test_pages_of_others_can_neither_ask_nor_frame(cluster: Cluster) -> None:
+def test_console_endpoints_reject_cross_origin_requests(cluster: Cluster) -> None:
     address = f"http://{cluster.members[0].endpoint}/ui/cluster"
     with pytest.raises(urllib.error.HTTPError) as refused:
         urllib.request.urlopen(address)
@@ -164,7 +164,7 @@ def test_pages_of_others_can_neither_ask_nor_frame(cluster: Cluster) -> None:
         assert "x-tercet-console" not in answer.headers["Access-Control-Allow-Headers"].lower()
 
 
-def test_the_page_tells_what_becomes_of_a_member(cluster: Cluster, page: Browser) -> None:
+def test_page_reports_a_member_going_down_and_recovering(cluster: Cluster, page: Browser) -> None:
     inner = "document.getElementById('player')?.contentDocument"
     page.press("4")
     page.wait(f"{inner}?.querySelectorAll('.node[data-role=leader]').length === 1")
@@ -173,16 +173,16 @@ def test_the_page_tells_what_becomes_of_a_member(cluster: Cluster, page: Browser
     page.wait(f"{inner}.body.textContent.includes('put seen/by-all')")
     victim = cluster.members[2]
     victim.stop()
-    page.wait(f"{inner}.body.textContent.includes('n3 does not answer')")
+    page.wait(f"{inner}.body.textContent.includes('n3 is unreachable')")
     page.press("1")
-    page.wait("document.querySelector('[data-member=n3]')?.dataset.role === 'silent'")
-    page.wait(f"{TEXT}.includes('1 of 3 members is missing: the next loss')")
+    page.wait("document.querySelector('[data-member=n3]')?.dataset.role === 'unreachable'")
+    page.wait(f"{TEXT}.includes('Degraded: 2 of 3 voters up; the next failure')")
     victim.start()
-    page.wait(f"{TEXT}.includes('n3 answers again.')")
-    page.wait(f"{TEXT}.includes('All is well')")
+    page.wait(f"{TEXT}.includes('n3 is reachable again.')")
+    page.wait(f"{TEXT}.includes('Healthy')")
 
 
-def test_with_authentication_on_it_asks_who_you_are_and_shows_what_you_may_see(
+def test_with_auth_the_console_requires_login_and_shows_permitted_keys(
     cluster: Cluster, page: Browser
 ) -> None:
     member = cluster.members[0]

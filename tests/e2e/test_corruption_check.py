@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from .processes import Cluster, Member, wait_until
-from .test_machines import ctl
+from .test_state_machines import ctl
 
 #: The purity lint does not follow calls into other modules.
 SOURCE = """

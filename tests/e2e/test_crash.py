@@ -1,4 +1,4 @@
-"""kill -9 under load: what was acknowledged stays, the others serve all clients, the member catches up."""
+"""SIGKILL under load: acknowledged writes survive, the other members serve, and the member catches up."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def encode(text: str) -> str:
 
 
 class Writer(threading.Thread):
-    """One client: puts key after key, at the next member when one fails, and notes what was acknowledged."""
+    """A client that writes keys in a loop, fails over on errors and records acknowledged keys."""
 
     def __init__(self, number: int, members: list[Member], stop: threading.Event) -> None:
         super().__init__(daemon=True)
@@ -56,7 +56,7 @@ class Writer(threading.Thread):
 
 
 def stored(member: Member) -> dict[str, str]:
-    """All keys of the test as one member has them, without asking the others."""
+    """Return the test's keys from one member's local state (a serializable read)."""
     body = {"key": encode("crash/"), "range_end": encode("crash0"), "serializable": True}
     found = member.http("/v3/kv/range", body, timeout=PATIENCE)
     assert found is not None
@@ -64,12 +64,12 @@ def stored(member: Member) -> dict[str, str]:
 
 
 def revision(member: Member) -> int:
-    """The newest revision that a member has."""
+    """Return the member's current revision."""
     return int(member.status()["header"]["revision"])
 
 
 def revision_by_quorum(member: Member) -> int:
-    """A revision that is not older than anything acknowledged before this call."""
+    """Return a revision at least as new as every write acknowledged before this call."""
     found = wait_until("a linearizable read", lambda: member.http("/v3/kv/range", {"key": encode("none")}))
     return int(found["header"]["revision"])
 
@@ -98,10 +98,10 @@ def test_no_acknowledged_write_is_lost_when_a_member_is_killed(tmp_path: Path, v
         stop.set()
         for writer in writers:
             writer.join(PATIENCE)
-            assert not writer.is_alive(), "what it writes from now on nobody has to have"
+            assert not writer.is_alive(), "the writer is still running, so its writes cannot be checked"
         acknowledged = {key for writer in writers for key in writer.acknowledged}
-        newest = revision_by_quorum(survivors[0])  # a member's own may be behind what others acknowledged
-        wait_until("all catch up", lambda: min(map(revision, cluster.members)) >= newest)
+        newest = revision_by_quorum(survivors[0])  # the local revision may lag
+        wait_until("all members catch up", lambda: min(map(revision, cluster.members)) >= newest)
         for member in cluster.members:
             held = stored(member)
             assert acknowledged - held.keys() == set()
@@ -114,18 +114,20 @@ def test_data_survives_a_restart_of_all_members(tmp_path: Path) -> None:
             body = {"key": encode(f"crash/{number}"), "value": encode(str(number))}
             answer = cluster.members[number % 3].http("/v3/kv/put", body)
             assert answer is not None
-        before = answer["header"]["revision"]  # a member's status may lag behind the last answer
+        before = answer["header"]["revision"]  # a member's status may lag behind the last response
         for member in cluster.members:
             member.stop(signal.SIGKILL)
         for member in cluster.members:
             member.start()
         cluster.wait_healthy()
         for member in cluster.members:
-            wait_until("the revision is back", lambda m=member: m.status()["header"]["revision"] == before)
+            wait_until(
+                "the revision is restored", lambda m=member: m.status()["header"]["revision"] == before
+            )
             assert len(stored(member)) == 50
 
 
-def test_sigterm_stops_a_member_in_order_with_status_0(tmp_path: Path) -> None:
+def test_sigterm_shuts_down_gracefully_with_status_0(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         member = cluster.members[0]
         assert member.http("/v3/kv/put", {"key": encode("crash/x"), "value": encode("y")}) is not None

@@ -1,4 +1,4 @@
-"""Members that know nothing but a URL find each other, with a member of another cluster as the service."""
+"""Bootstrap through a discovery URL, with another cluster as the discovery service."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def put(url: str, value: str) -> None:
 
 @pytest.fixture(scope="module")
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Where tokens are."""
+    """Start the discovery service and yield the base URL for tokens."""
     with Cluster(tmp_path_factory.mktemp("service"), flags=("--enable-v2",)) as made:
         yield f"http://{made.members[0].endpoint}/v2/keys/discovery"
 
 
-def test_members_meet_at_keys_of_api_3(service: str, tmp_path: Path) -> None:
+def test_members_bootstrap_through_v3_discovery(service: str, tmp_path: Path) -> None:
     place = service.removesuffix("/v2/keys/discovery")
     size = {"key": _text("/_etcd/registry/tok/_config/size"), "value": _text("2")}
     request = urllib.request.Request(f"{place}/v3/kv/put", data=json.dumps(size).encode(), method="POST")
@@ -46,7 +46,7 @@ def _text(text: str) -> str:
 
 
 def newcomers(folder: Path, size: int, url: str) -> Cluster:
-    """Members that have not started, and know the URL instead of each other."""
+    """Return an unstarted cluster whose members use ``--discovery`` instead of ``--initial-cluster``."""
     cluster = Cluster(folder, size)
     for member in cluster.members:
         known = member.arguments.index("--initial-cluster")
@@ -54,7 +54,7 @@ def newcomers(folder: Path, size: int, url: str) -> Cluster:
     return cluster
 
 
-def test_three_members_meet_and_a_fourth_becomes_a_proxy_or_ends(service: str, tmp_path: Path) -> None:
+def test_extra_member_becomes_a_proxy_or_exits_when_the_cluster_is_full(service: str, tmp_path: Path) -> None:
     put(f"{service}/three/_config/size", str(SIZE))
     cluster = newcomers(tmp_path, SIZE + 2, f"{service}/three")
     *first, proxy, late = cluster.members
@@ -66,7 +66,7 @@ def test_three_members_meet_and_a_fourth_becomes_a_proxy_or_ends(service: str, t
         found = first[0].http("/v3/cluster/member/list", {})
         assert {row["name"] for row in found["members"]} == {member.name for member in first}
         late.start()
-        wait_until("the fourth ends", lambda: not late.running())
+        wait_until("the extra member exits", lambda: not late.running())
         assert "discovery: cluster is full" in late.log
         proxy.start()
         cluster.wait_healthy([proxy])
@@ -74,7 +74,7 @@ def test_three_members_meet_and_a_fourth_becomes_a_proxy_or_ends(service: str, t
         assert (proxy.data_dir / "proxy" / "cluster").is_file()
         assert proxy.stop() == 0
         first[0].stop()
-        first[0].start()  # with its log it asks nobody
+        first[0].start()  # a member with a WAL skips discovery
         cluster.wait_healthy(first)
     finally:
         cluster.end()
@@ -83,11 +83,11 @@ def test_three_members_meet_and_a_fourth_becomes_a_proxy_or_ends(service: str, t
 @pytest.mark.parametrize(
     ("url", "reason"), [("", "100: Key not found (/discovery"), ("host/token", "need http://HOST")]
 )
-def test_a_url_that_says_nothing_ends_the_start(service: str, tmp_path: Path, url: str, reason: str) -> None:
+def test_invalid_discovery_url_fails_startup(service: str, tmp_path: Path, url: str, reason: str) -> None:
     cluster = newcomers(tmp_path, 1, url or f"{service}/none")
     cluster.members[0].start()
     try:
-        wait_until("it ends", lambda: not cluster.members[0].running())
+        wait_until("the member exits", lambda: not cluster.members[0].running())
         assert reason in cluster.members[0].log
     finally:
         cluster.end()

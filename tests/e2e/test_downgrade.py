@@ -1,4 +1,4 @@
-"""A rolling change of version: a cluster of 3.5 goes down to 3.4 and up again, one member after the other."""
+"""Rolling downgrade of a cluster from version 3.5 to 3.4, followed by a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .processes import PATIENCE, Cluster, Member, wait_until
 
 
 def ask(member: Member, body: str) -> str:
-    """What the gateway answers, errors included."""
+    """Send a downgrade request to the gateway; return the response body, even for an error."""
     request = urllib.request.Request(f"http://{member.endpoint}/v3/maintenance/downgrade", data=body.encode())
     try:
         with urllib.request.urlopen(request, timeout=PATIENCE) as response:
@@ -21,14 +21,14 @@ def ask(member: Member, body: str) -> str:
 
 
 def report(member: Member, version: str) -> None:
-    """Start the member again as one of another version."""
+    """Restart the member with another ``--reported-version``."""
     if member.running():
         assert member.stop(signal.SIGTERM) == 0
     member.arguments = [*member.arguments[:-1], version]
     member.start()
 
 
-def test_the_cluster_goes_down_by_a_minor_version_and_up_again(tmp_path: Path) -> None:
+def test_cluster_downgrades_one_minor_version_and_upgrades_again(tmp_path: Path) -> None:
     flags = ("--downgrade-check-time", "200ms", "--reported-version", "3.5.9")
     with Cluster(tmp_path, 3, flags=flags) as cluster:
         first = cluster.members[0]
@@ -46,11 +46,11 @@ def test_the_cluster_goes_down_by_a_minor_version_and_up_again(tmp_path: Path) -
             assert version() == "3.5.0"
             report(member, "3.4.35")
             cluster.wait_healthy()
-        wait_until("the cluster has gone down", lambda: version() == "3.4.0")
+        wait_until("the cluster is downgraded", lambda: version() == "3.4.0")
         done = "the cluster has been downgraded"
         wait_until("the job is done", lambda: any(done in member.log for member in cluster.members))
         for member in cluster.members:
             report(member, "3.5.9")
             cluster.wait_healthy()
-        wait_until("the cluster has come up again", lambda: version() == "3.5.0")
+        wait_until("the cluster is upgraded again", lambda: version() == "3.5.0")
         assert "no inflight downgrade job" in ask(first, '{"action":"CANCEL"}')

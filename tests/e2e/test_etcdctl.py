@@ -1,4 +1,4 @@
-"""Debian's etcdctl against a three-member cluster, command by command."""
+"""Run etcdctl commands against a three-member cluster."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def test_what_is_put_is_got_on_every_member(cluster: Cluster) -> None:
+def test_put_is_visible_on_every_member(cluster: Cluster) -> None:
     assert cluster.etcdctl("put", "kv/a", "1") == "OK\n"
     for member in cluster.members:
         assert cluster.etcdctl("--endpoints", member.endpoint, "get", "kv/a") == "kv/a\n1\n"
 
 
-def test_get_with_its_flags(cluster: Cluster) -> None:
+def test_get_honors_range_sort_and_format_flags(cluster: Cluster) -> None:
     for key in ("range/a", "range/b", "range/c"):
         cluster.etcdctl("put", key, key.upper())
     get = cluster.etcdctl
@@ -49,7 +49,7 @@ def test_get_at_an_old_revision(cluster: Cluster) -> None:
     assert cluster.etcdctl("get", "old") == "old\n2\n"
 
 
-def test_del_counts_and_shows_what_it_deleted(cluster: Cluster) -> None:
+def test_del_prints_the_count_and_previous_values(cluster: Cluster) -> None:
     cluster.etcdctl("put", "del/a", "1")
     cluster.etcdctl("put", "del/b", "2")
     assert cluster.etcdctl("del", "del/", "--prefix", "--prev-kv") == "2\ndel/a\n1\ndel/b\n2\n"
@@ -57,14 +57,14 @@ def test_del_counts_and_shows_what_it_deleted(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(("value", "answer"), [("1", "SUCCESS"), ("2", "FAILURE")])
-def test_txn_takes_the_branch_of_its_comparison(cluster: Cluster, value: str, answer: str) -> None:
+def test_txn_selects_the_branch_by_its_comparison(cluster: Cluster, value: str, answer: str) -> None:
     cluster.etcdctl("put", "txn", "1")
     script = f'value("txn") = "{value}"\n\nget txn\n\nput txn/no 1\n\n'
     assert cluster.etcdctl("txn", stdin=script).startswith(answer)
 
 
 class Watcher:
-    """An etcdctl watch that runs beside the test."""
+    """An ``etcdctl watch`` process that runs in the background."""
 
     def __init__(self, cluster: Cluster, folder: Path, *words: str) -> None:
         self.path = folder / "watch.out"
@@ -78,11 +78,11 @@ class Watcher:
         return self.path.read_text().split()
 
     def end(self) -> None:
-        self.process.terminate()  # who starts the tests may have SIGINT ignored
+        self.process.terminate()  # SIGINT may be ignored, depending on how pytest was started
         self.process.wait(PATIENCE)
 
 
-def test_watch_from_an_old_revision_sees_everything_since(cluster: Cluster, tmp_path: Path) -> None:
+def test_watch_from_an_old_revision_replays_history(cluster: Cluster, tmp_path: Path) -> None:
     first = json.loads(cluster.etcdctl("put", "w/old", "1", "-w", "json"))["header"]["revision"]
     cluster.etcdctl("put", "w/old", "2")
     cluster.etcdctl("del", "w/old")
@@ -96,19 +96,19 @@ def test_watch_from_an_old_revision_sees_everything_since(cluster: Cluster, tmp_
         watcher.end()
 
 
-def test_a_lease_takes_its_keys_along_when_it_expires(cluster: Cluster) -> None:
+def test_lease_expiry_deletes_attached_keys(cluster: Cluster) -> None:
 
     def leased() -> str:
         lease = cluster.etcdctl("lease", "grant", "2").split()[1]
         said = cluster.etcdctl("put", f"--lease={lease}", "leased", "x", check=False)
-        return lease if said == "OK\n" else ""  # else etcdctl took more than the lease's two seconds
+        return lease if said == "OK\n" else ""  # the 2 s lease may expire before etcdctl runs
 
-    lease = wait_until("a key is put before its lease ends", leased)
+    lease = wait_until("a put succeeds before its lease expires", leased)
     wait_until("the key is gone", lambda: cluster.etcdctl("get", "leased") == "")
     assert "already expired" in cluster.etcdctl("lease", "timetolive", lease)
 
 
-def test_a_lease_kept_alive_lives_and_a_revoked_one_is_gone(cluster: Cluster) -> None:
+def test_lease_keep_alive_and_revoke(cluster: Cluster) -> None:
     lease = cluster.etcdctl("lease", "grant", "1000").split()[1]
     assert "keepalived with TTL(1000)" in cluster.etcdctl("lease", "keep-alive", "--once", lease)
     assert lease in cluster.etcdctl("lease", "list")
@@ -118,7 +118,7 @@ def test_a_lease_kept_alive_lives_and_a_revoked_one_is_gone(cluster: Cluster) ->
     assert cluster.etcdctl("get", "revoked") == ""
 
 
-def test_compaction_forgets_old_revisions_and_says_so(cluster: Cluster) -> None:
+def test_read_of_a_compacted_revision_is_rejected(cluster: Cluster) -> None:
     first = json.loads(cluster.etcdctl("put", "c", "1", "-w", "json"))["header"]["revision"]
     now = json.loads(cluster.etcdctl("put", "c", "2", "-w", "json"))["header"]["revision"]
     assert cluster.etcdctl("compact", str(now)) == f"compacted revision {now}\n"
@@ -127,7 +127,7 @@ def test_compaction_forgets_old_revisions_and_says_so(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("form", ["simple", "json", "fields", "table"])
-def test_member_list_and_endpoint_status_in_every_form(cluster: Cluster, form: str) -> None:
+def test_member_list_and_endpoint_status_in_every_format(cluster: Cluster, form: str) -> None:
     listed = cluster.etcdctl("member", "list", "-w", form)
     status = cluster.etcdctl("endpoint", "status", "-w", form)
     for member in cluster.members:
@@ -140,13 +140,13 @@ def test_member_list_and_endpoint_status_in_every_form(cluster: Cluster, form: s
         assert len({row["Status"]["leader"] for row in rows}) == 1
 
 
-def test_endpoint_health_in_every_form(cluster: Cluster) -> None:
+def test_endpoint_health_in_every_format(cluster: Cluster) -> None:
     assert cluster.etcdctl("endpoint", "health", check=False).count("is healthy") == 3
     assert all(row["health"] for row in json.loads(cluster.etcdctl("endpoint", "health", "-w", "json")))
     assert cluster.etcdctl("endpoint", "health", "-w", "table").count("true") == 3
 
 
-def test_values_of_any_bytes_and_up_to_the_limit_come_back(cluster: Cluster) -> None:
+def test_binary_and_large_values_round_trip_up_to_the_size_limit(cluster: Cluster) -> None:
     blob = os.urandom(1000)
     body = {"key": base64.b64encode(b"blob").decode(), "value": base64.b64encode(blob).decode()}
     assert cluster.members[0].http("/v3/kv/put", body) is not None
@@ -159,7 +159,7 @@ def test_values_of_any_bytes_and_up_to_the_limit_come_back(cluster: Cluster) -> 
     assert "etcdserver: request is too large" in refused
 
 
-def test_a_lock_is_held_by_one_at_a_time(cluster: Cluster) -> None:
+def test_lock_provides_mutual_exclusion(cluster: Cluster) -> None:
     script = cluster.folder / "count"
     script.write_text(
         "#!/bin/sh\nset -e\n"
@@ -176,19 +176,19 @@ def test_a_lock_is_held_by_one_at_a_time(cluster: Cluster) -> None:
     assert cluster.etcdctl("get", "counted", "--print-value-only") == "4\n"
 
 
-def test_a_watch_survives_the_crash_of_its_member(tmp_path: Path) -> None:
+def test_watch_survives_the_crash_of_its_member(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", 3) as cluster:
         watcher = Watcher(cluster, tmp_path, "crash/", "--prefix", "--rev=1")
         try:
             expected = []
             for number in range(6):
-                if number in (1, 3):  # one follower or leader after the other, each back before the next
+                if number in (1, 3):  # kill two members in turn, restarting each before the next kill
                     victim = cluster.members[number // 2]
                     victim.stop(signal.SIGKILL)
                 if number in (2, 4):
                     victim.start()
                     cluster.wait_healthy()
-                wait_until("a write is taken", lambda n=number: "OK" in cluster.etcdctl(
+                wait_until("a write succeeds", lambda n=number: "OK" in cluster.etcdctl(
                     "put", f"crash/{n}", str(n), check=False))  # fmt: skip
                 expected.append(f"crash/{number}")
             wait_until("every event arrived", lambda: watcher.seen()[1::3][-1:] == expected[-1:])

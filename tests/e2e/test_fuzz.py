@@ -1,4 +1,4 @@
-"""Damaged byte streams against real members: they survive, answer clearly, stay small and go on serving."""
+"""Fuzz real members: they must keep serving, send well-formed responses and use bounded memory."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def fuzz(*words: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-def test_three_members_withstand_damaged_streams_on_both_ports() -> None:
+def test_cluster_survives_fuzzing_of_client_and_peer_ports() -> None:
     done = fuzz("--streams", "1500", "--seed", "7", "--json")
     report = json.loads(done.stdout)
     assert (done.returncode, report["findings"]) == (0, []), done.stderr
@@ -55,7 +55,7 @@ def test_three_members_withstand_damaged_streams_on_both_ports() -> None:
     assert wanted <= report["kinds"].keys()
 
 
-def test_running_members_can_be_fuzzed_from_outside(tmp_path: Path) -> None:
+def test_fuzzer_can_target_running_members(tmp_path: Path) -> None:
     with Cluster(tmp_path / "members", 1) as cluster:
         member = cluster.members[0]
         peer = f"127.0.0.1:{member.peer_port}"
@@ -64,14 +64,14 @@ def test_running_members_can_be_fuzzed_from_outside(tmp_path: Path) -> None:
         )  # fmt: skip
         assert (done.returncode, done.stderr) == (0, "")
         assert done.stdout.startswith("seed 8: 300 streams in ")
-        assert done.stdout.endswith("found nothing\n")
+        assert done.stdout.endswith("no findings\n")
         done = fuzz("--streams", "100", "--seed", "8", "--client-endpoint", member.endpoint, "--json")
         assert done.returncode == 0
         assert all(kind.startswith("client/") for kind in json.loads(done.stdout)["kinds"])
         assert member.healthy()
 
 
-def test_a_member_that_dies_or_never_answered_is_told_by_the_exit_status(tmp_path: Path) -> None:
+def test_fuzzer_exits_with_2_when_the_member_is_unreachable(tmp_path: Path) -> None:
     with Cluster(tmp_path / "members", 1) as cluster:
         member: Member = cluster.members[0]
         assert member.process is not None
@@ -79,22 +79,22 @@ def test_a_member_that_dies_or_never_answered_is_told_by_the_exit_status(tmp_pat
         member.process.wait()
         done = fuzz("--streams", "10", "--seed", "9", "--client-endpoint", member.endpoint)
     assert done.returncode == 2
-    assert f"seed 9: nobody answers at {member.endpoint} (Connection refused). Name members" in done.stderr
+    assert f"seed 9: cannot connect to {member.endpoint} (Connection refused). Specify" in done.stderr
     assert fuzz("--peer-endpoint", "127.0.0.1:1").returncode == 2
 
 
-def test_a_stream_is_a_function_of_seed_and_number() -> None:
+def test_stream_is_determined_by_seed_and_number() -> None:
     assert [stream_of(5, number, TARGETS) for number in range(300)] == [
         stream_of(5, number, TARGETS) for number in range(300)
     ]
     assert stream_of(5, 1, TARGETS) != stream_of(6, 1, TARGETS)
 
 
-def test_streams_without_peers_all_go_to_the_client_port() -> None:
+def test_all_streams_target_the_client_port_without_peer_targets() -> None:
     assert {stream_of(5, number, ()).port for number in range(200)} == {"client"}
 
 
-def test_no_request_of_the_fuzzer_is_for_anybody_elses_keys() -> None:
+def test_fuzzer_requests_stay_within_its_key_prefix() -> None:
     rng = random.Random(3)
     for number in range(2000):
         path, message = (ask if number % 2 else change)(rng)
@@ -116,13 +116,13 @@ def test_no_request_of_the_fuzzer_is_for_anybody_elses_keys() -> None:
     ("peer", MAGIC, encode(HelloAck(1))[:-1], False),
     ("peer", b"", encode(HelloAck(1)), False),
 ])  # fmt: skip
-def test_an_answer_is_legible_when_its_sender_can_read_it(
+def test_response_is_well_formed_only_in_the_protocol_of_the_request(
     port: str, sent: bytes, received: bytes, wanted: bool
 ) -> None:
     assert legible(port, sent, received) is wanted
 
 
-def test_with_authentication_nothing_leaks_and_nothing_changes() -> None:
+def test_fuzzing_with_auth_enabled_leaks_and_modifies_nothing() -> None:
     done = fuzz("--auth", "--streams", "1200", "--seed", "10", "--json")
     report = json.loads(done.stdout)
     assert (done.returncode, report["findings"]) == (0, []), done.stderr
@@ -132,10 +132,10 @@ def test_with_authentication_nothing_leaks_and_nothing_changes() -> None:
     assert fuzz("--auth", "--client-endpoint", "127.0.0.1:1").returncode == 2
 
 
-def test_the_fuzzer_sees_leaks_and_changes_when_its_users_are_roots(tmp_path: Path) -> None:
-    """The tokens are root's: whatever is asked is told and done, and must be noticed.
+def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(tmp_path: Path) -> None:
+    """With root's token every request is authorized, so the fuzzer must report findings.
 
-    One after the other: some time a stream turns authentication off, and who comes later tells less.
+    Streams run serially, because one eventually disables authentication and later ones reveal less.
     """
 
     class Open(Canaries):
@@ -156,11 +156,11 @@ def test_the_fuzzer_sees_leaks_and_changes_when_its_users_are_roots(tmp_path: Pa
             )
         )  # fmt: skip
     assert any(": leaked " in finding for finding in tally.findings)
-    assert any(": leaked " not in finding for finding in tally.findings), "much was changed, too"
+    assert any(": leaked " not in finding for finding in tally.findings), "no modification was detected"
 
 
 @pytest.mark.parametrize("shift", range(3))
-def test_a_secret_is_seen_in_plain_bytes_and_in_base64(shift: int) -> None:
+def test_canary_is_detected_in_raw_bytes_and_base64(shift: int) -> None:
     mark = "0123456789abcdef01234567"
     vault = Canaries(mark)
     padded = b"x" * shift + mark.encode() + b"y"
@@ -169,7 +169,7 @@ def test_a_secret_is_seen_in_plain_bytes_and_in_base64(shift: int) -> None:
     assert not vault.leaks(b'{"value":"' + base64.b64encode(padded.replace(b"7", b"6")) + b'"}')
 
 
-def test_every_method_and_every_gateway_path_is_asked_for() -> None:
+def test_fuzzer_covers_every_grpc_method_and_gateway_route() -> None:
     vault, rng = Canaries("0" * 24), random.Random(1)
     assert {every(rng, vault.aim)[0] for _ in range(2000)} == set(METHODS)
     assert {every_json(rng, vault.aim)[0] for _ in range(2000)} == set(ROUTES)

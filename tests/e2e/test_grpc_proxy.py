@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ..net.tls.files import Authority
+from ..net.tls.certificates import Authority
 from .processes import HOST, PATIENCE, PATIENT_FLAGS, Cluster, environment, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
@@ -30,7 +30,7 @@ def start(words: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
 
 @contextmanager
 def proxy(cluster: Cluster, *words: str) -> Iterator[str]:
-    """A proxy before the cluster; its address."""
+    """Run a proxy in front of the cluster and yield its address."""
     address = f"{HOST}:{free_ports(1)[0]}"
     log = cluster.folder / f"proxy-{address.rpartition(':')[2]}.log"
     own = ["--listen-addr", address, "--advertise-client-url", address]
@@ -54,7 +54,7 @@ def etcdctl(address: str, *words: str, stdin: str = "") -> str:
     return done.stdout + done.stderr
 
 
-def test_calls_of_every_kind_go_through_and_survive_the_loss_of_a_member(tmp_path: Path) -> None:
+def test_proxy_forwards_every_call_type_and_survives_a_member_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster, proxy(cluster) as address:
         watch = subprocess.Popen(
             ["etcdctl", *PATIENT_FLAGS, "--endpoints", address, "watch", "--prefix", "k"],
@@ -85,11 +85,13 @@ def test_calls_of_every_kind_go_through_and_survive_the_loss_of_a_member(tmp_pat
         assert "required revision is a future revision" in etcdctl(address, "get", "k", "--rev=10000")
         cluster.members[0].stop(signal.SIGKILL)
         cluster.leader()
-        wait_until("reads go on", lambda: etcdctl(address, "get", "k2", "--print-value-only") == "v2\n")
-        wait_until("writes go on", lambda: etcdctl(address, "put", "k3", "v3") == "OK\n")
+        wait_until(
+            "reads succeed again", lambda: etcdctl(address, "get", "k2", "--print-value-only") == "v2\n"
+        )
+        wait_until("writes succeed again", lambda: etcdctl(address, "put", "k3", "v3") == "OK\n")
 
 
-def test_a_namespace_is_a_cluster_of_its_own_and_the_proxy_its_only_member(tmp_path: Path) -> None:
+def test_namespace_isolates_keys_and_proxy_lists_only_itself(tmp_path: Path) -> None:
     metrics = f"http://{HOST}:{free_ports(1)[0]}"
     words = ("--namespace", "team/", "--metrics-addr", metrics, "--max-send-bytes", "5000")
     with Cluster(tmp_path) as cluster, proxy(cluster, *words) as address:
@@ -106,8 +108,8 @@ def test_a_namespace_is_a_cluster_of_its_own_and_the_proxy_its_only_member(tmp_p
             assert page.read() == b'{"health":"true"}'
 
 
-def test_proxies_that_share_a_prefix_tell_of_each_other_while_they_live(tmp_path: Path) -> None:
-    """One of them is etcd's."""
+def test_proxies_with_one_resolver_prefix_list_each_other_while_alive(tmp_path: Path) -> None:
+    """One of the two proxies is etcd's."""
     words = ("--resolver-prefix", "proxies", "--resolver-ttl", "1")
     with Cluster(tmp_path) as cluster, proxy(cluster, *words) as address:
         other = f"{HOST}:{free_ports(1)[0]}"
@@ -120,15 +122,15 @@ def test_proxies_that_share_a_prefix_tell_of_each_other_while_they_live(tmp_path
         process = subprocess.Popen(["etcd", "grpc-proxy", "start", *flags, *words], stderr=subprocess.DEVNULL)
         try:
             both = sorted((address, other))
-            wait_until("ours tells of both", lambda: listed(address) == both)
-            wait_until("etcd's does, too", lambda: listed(other) == both)
+            wait_until("Tercet's proxy lists both", lambda: listed(address) == both)
+            wait_until("etcd's proxy lists both", lambda: listed(other) == both)
         finally:
             process.kill()
             process.wait()
-        wait_until("the dead one is forgotten", lambda: listed(address) == [address])
+        wait_until("the killed proxy is no longer listed", lambda: listed(address) == [address])
 
 
-def test_users_are_who_their_tokens_say(tmp_path: Path) -> None:
+def test_proxy_forwards_auth_tokens(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, proxy(cluster) as address:
         for words in (("user", "add", "root:r"), ("auth", "enable")):
             etcdctl(address, *words)
@@ -145,14 +147,14 @@ def test_users_are_who_their_tokens_say(tmp_path: Path) -> None:
     (("--cert-file", "only"), "KeyFile and CertFile must both be present"),
     (("--cert", "/nope", "--key", "/nope"), "open /nope: no such file or directory"),
 ])  # fmt: skip
-def test_what_cannot_work_ends_with_its_reason(tmp_path: Path, words: tuple[str, ...], said: str) -> None:
+def test_invalid_flags_exit_with_an_error(tmp_path: Path, words: tuple[str, ...], said: str) -> None:
     log = tmp_path / "log"
     assert start([*words, "--listen-addr", f"{HOST}:0"], log).wait(PATIENCE) == 1
     assert said in log.read_text()
 
 
-def test_the_certificate_shown_to_members_must_name_nobody(tmp_path: Path) -> None:
-    """The cluster would take every client of the proxy for that user."""
+def test_proxy_client_certificate_must_have_no_common_name(tmp_path: Path) -> None:
+    """Otherwise the cluster would authenticate every client of the proxy as that user."""
     pair = Authority(tmp_path).sign("somebody")
     log = tmp_path / "log"
     words = ["--cert", pair.cert_file, "--key", pair.key_file, "--listen-addr", f"{HOST}:0"]
@@ -160,7 +162,7 @@ def test_the_certificate_shown_to_members_must_name_nobody(tmp_path: Path) -> No
     assert "cert has non empty Common Name (somebody)" in log.read_text()
 
 
-def test_both_sides_may_speak_tls(tmp_path: Path) -> None:
+def test_proxy_supports_tls_to_clients_and_members(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server, nameless = authority.sign("server", hosts=[HOST]), authority.sign("")
     context = ssl.create_default_context(cafile=authority.file)

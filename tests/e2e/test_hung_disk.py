@@ -22,7 +22,7 @@ def hang(port: int, terms: str) -> None:
         assert answer.status == 204
 
 
-def test_the_log_says_why_a_member_stands_still_and_a_second_signal_ends_it(
+def test_stalled_member_logs_the_stall_and_exits_on_a_second_signal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = free_ports(1)[0]
@@ -31,11 +31,11 @@ def test_the_log_says_why_a_member_stands_still_and_a_second_signal_ends_it(
         member = cluster.members[0]
         hang(port, 'sleep("1h")')
         assert member.http("/v3/kv/put", {"key": "aw==", "value": "dg=="}, timeout=1) is None
-        wait_until("it says why", lambda: SAID in member.log)
+        wait_until("the stall is logged", lambda: SAID in member.log)
 
         def ends_when_told() -> bool:
             assert member.process is not None
             member.process.send_signal(signal.SIGTERM)
             return not member.running()
 
-        wait_until("it ends", ends_when_told)
+        wait_until("the member exits", ends_when_told)

@@ -1,4 +1,4 @@
-"""Long work that is interrupted, or whose output nobody reads any more, ends at once and in order."""
+"""Long-running commands exit promptly and cleanly on SIGINT or a closed stdout."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ RUNS = ("sim", "run", "--seeds", "1..100000", "--seconds", "0.2", "--nodes", "1"
 
 @pytest.fixture(params=[CAMPAIGN, RUNS], ids=["campaign", "runs"])
 def busy(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
-    """A command that has told its first result, and has many to come."""
+    """Start a long-running command and wait for its first line of output."""
     with subprocess.Popen(
         [sys.executable, "-m", "tercet", *request.param], stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         text=True, cwd=tmp_path, env=environment(), start_new_session=True,
@@ -32,15 +32,15 @@ def busy(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[subprocess.
             process.kill()
 
 
-def test_an_interrupt_ends_it_without_a_traceback(busy: subprocess.Popen[str]) -> None:
-    os.killpg(busy.pid, signal.SIGINT)  # as a terminal does, to all that runs in it
+def test_sigint_exits_without_a_traceback(busy: subprocess.Popen[str]) -> None:
+    os.killpg(busy.pid, signal.SIGINT)  # signal the whole process group, as a terminal does
     _, said = busy.communicate(timeout=PATIENCE)
     assert busy.returncode == 130
     assert "interrupted" in said
     assert "Traceback" not in said
 
 
-def test_who_closes_the_pipe_ends_it_without_a_traceback(busy: subprocess.Popen[str]) -> None:
+def test_closed_pipe_exits_without_a_traceback(busy: subprocess.Popen[str]) -> None:
     assert busy.stdout is not None and busy.stderr is not None
     busy.stdout.close()
     said = busy.stderr.read()

@@ -1,4 +1,4 @@
-"""Real processes whose cluster changes under load: small editions of ``tercet campaign real``."""
+"""Membership changes on real processes under load: small versions of ``tercet campaign real``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .processes import HOST, PATIENCE, Cluster, Member, free_ports, wait_until
 
 LOOSE = "--strict-reconfig-check=false"
 TOO_MANY = "etcdserver: too many requests"
-LARGE = 1_400_000  # bytes of a value
+LARGE = 1_400_000  # value size in bytes
 
 
 def play(scene: Any, folder: Path, **options: Any) -> Report:
@@ -32,7 +32,7 @@ def play(scene: Any, folder: Path, **options: Any) -> Report:
     report = trio.run(main)
     assert report.verdict == "valid", report.reason
     assert report.operations > 100
-    assert "no confirmed write was lost" in told(report)
+    assert "no acknowledged write was lost" in told(report)
     return report
 
 
@@ -42,7 +42,7 @@ def etcdctl(cluster: Cluster, *arguments: str) -> str:
 
 
 def newcomer(cluster: Cluster, name: str) -> Member:
-    """One more member of the cluster, which does not run yet."""
+    """Return an unstarted member that is configured to join the cluster."""
     client, peer = free_ports(2)
     urls = f"http://{HOST}:{client}", f"http://{HOST}:{peer}"
     arguments = [
@@ -55,7 +55,7 @@ def newcomer(cluster: Cluster, name: str) -> Member:
 
 
 def join(cluster: Cluster, member: Member, *flags: str) -> str:
-    """Add a member with etcdctl and start it as etcdctl says; its id."""
+    """Add a member with etcdctl, start it with the printed settings, and return its ID."""
     said = etcdctl(
         cluster, "member", "add", member.name, f"--peer-urls=http://{HOST}:{member.peer_port}", *flags
     )
@@ -72,41 +72,41 @@ def listed(cluster: Cluster) -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.needs("etcdctl")
-def test_a_cluster_grows_to_three_under_load_with_etcds_strict_checks(tmp_path: Path) -> None:
+def test_cluster_grows_to_three_under_load_with_strict_reconfig_check(tmp_path: Path) -> None:
     assert play(grow, tmp_path, largest=3).numbers["members"] == 3
 
 
-def test_no_write_is_lost_while_the_leader_moves_every_half_second(tmp_path: Path) -> None:
+def test_no_write_is_lost_with_a_leader_transfer_every_500_ms(tmp_path: Path) -> None:
     report = play(move_leaders, tmp_path, wanted=7, every=0.5)
     assert report.numbers["moves"] == 7
 
 
 @pytest.mark.needs("etcdctl")
-def test_a_follower_and_a_leader_that_died_with_their_disks_are_replaced_by_learners(tmp_path: Path) -> None:
+def test_learners_replace_a_follower_and_a_leader_that_lost_their_disks(tmp_path: Path) -> None:
     report = play(replace, tmp_path)
     numbers = report.numbers
     assert 0 < numbers["follower_unavailable_ms"] <= report.longest_unavailable_ms
     assert 0 < numbers["leader_unavailable_ms"] <= report.longest_unavailable_ms < 10_000
 
 
-def test_a_follower_catches_up_by_a_snapshot_that_was_cut_in_the_middle(tmp_path: Path) -> None:
+def test_follower_catches_up_after_an_interrupted_snapshot_transfer(tmp_path: Path) -> None:
     numbers = play(catch_up, tmp_path, megabytes=10).numbers
     assert numbers["cuts"] == 1
-    assert numbers["interruptions"] >= 1  # the next snapshot may come while this one is being installed
-    # Under load it may need another one afterwards; none is begun twice.
-    assert numbers["snapshots_begun"] == numbers["snapshots_received"] >= 1, "it must go on where it was cut"
+    assert numbers["interruptions"] >= 1  # a newer snapshot may arrive during the installation
+    # Under load the follower may need another snapshot, but no transfer restarts from the beginning.
+    assert numbers["snapshots_begun"] == numbers["snapshots_received"] >= 1, "the transfer must resume"
 
 
 @pytest.mark.needs("etcdctl")
-def test_a_learner_is_promoted_and_a_dead_member_replaced(tmp_path: Path) -> None:
+def test_learner_is_promoted_and_a_dead_member_is_replaced(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=[LOOSE]) as cluster:
         etcdctl(cluster, "put", "k", "v")
         learner = newcomer(cluster, "n4")
         learner_id = join(cluster, learner, "--learner")
         wait_until("the learner has the key", lambda: key_of(learner))
-        wait_until("it has told its name", lambda: "n4" in listed(cluster))
+        wait_until("the learner has published its name", lambda: "n4" in listed(cluster))
         assert listed(cluster)["n4"]["isLearner"]
-        assert "promoted" in wait_until("it is promoted", lambda: promoted(cluster, learner_id))
+        assert "promoted" in wait_until("the learner is promoted", lambda: promoted(cluster, learner_id))
         cluster.wait_healthy([learner])
 
         dead = cluster.members[0]
@@ -117,16 +117,16 @@ def test_a_learner_is_promoted_and_a_dead_member_replaced(tmp_path: Path) -> Non
         join(cluster, replacement)
         cluster.wait_healthy([replacement])
         assert key_of(replacement)
-        wait_until("four are listed", lambda: sorted(listed(cluster)) == ["n2", "n3", "n4", "n5"])
+        wait_until("four members are listed", lambda: sorted(listed(cluster)) == ["n2", "n3", "n4", "n5"])
 
-        dead.start()  # it does not know yet
+        dead.start()  # it does not yet know that it was removed
         assert dead.process is not None and dead.process.wait(PATIENCE) == 0
         assert "the member has been permanently removed from the cluster" in dead.log
 
 
 @pytest.mark.needs("etcdctl")
-def test_etcdctl_is_told_that_a_leader_without_a_majority_takes_no_more(tmp_path: Path) -> None:
-    """It leads for another forty-five seconds after the other member has stopped."""
+def test_leader_without_quorum_rejects_writes_over_the_uncommitted_limit(tmp_path: Path) -> None:
+    """The leader stays in its role for 45 s after the other member stops."""
     with Cluster(tmp_path, 1, flags=[LOOSE, "--election-timeout=45000"]) as cluster:
         leader, other = cluster.members[0], newcomer(cluster, "n2")
         join(cluster, other)
@@ -150,7 +150,7 @@ def test_etcdctl_is_told_that_a_leader_without_a_majority_takes_no_more(tmp_path
             async with open_client(world, urls, request_timeout=60) as client, trio.open_nursery() as nursery:
                 for number in range(limit // LARGE + 5):
                     nursery.start_soon(put, client, number)
-                while len(answers) < 5:  # noqa: ASYNC110 - the refusals; all others wait for a majority
+                while len(answers) < 5:  # noqa: ASYNC110 - 5 rejections; the rest wait for a quorum
                     await trio.sleep(0.05)
                 where = ("--endpoints", leader.endpoint)
                 told = cluster.etcdctl(*where, "put", "big", check=False, stdin="x" * LARGE)
@@ -174,13 +174,13 @@ def promoted(cluster: Cluster, member_id: str) -> str:
     try:
         return etcdctl(cluster, "member", "promote", member_id)
     except AssertionError as problem:
-        # etcdctl asks anybody, the learner itself as well, which serves nothing but reads
+        # etcdctl may send the request to the learner, which serves only reads.
         assert "in sync with leader" in str(problem) or "not supported for learner" in str(problem)
         return ""
 
 
-def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
-    with Cluster(tmp_path, 3, flags=["--election-timeout=5000"]) as cluster:  # nobody else stands
+def test_leader_transfers_leadership_before_shutdown(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 3, flags=["--election-timeout=5000"]) as cluster:  # no election by timeout
         leader = cluster.leader()
         others = [member for member in cluster.members if member is not leader]
         term = int(leader.status()["raftTerm"])
@@ -189,7 +189,7 @@ def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
 
 
 def heir_of(term: int, member: Member) -> bool:
-    """Whether a member was told to lead the next term: who has waited for the leader in vain asks first."""
+    """Return whether a member won the next term by transfer. After a timeout it would run PreVote first."""
     lines = [json.loads(line) for line in member.log.splitlines()]
     said = [(line["role"], line["term"]) for line in lines if line["msg"] == "raft state changed"]
     if ("leader", term + 1) not in said:

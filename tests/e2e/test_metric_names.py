@@ -1,4 +1,4 @@
-"""The names of a member's metrics against those of a real etcd that was used in the same way."""
+"""Compare a member's metric names with those of real etcd after the same workload."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OPERATIONS = Path(__file__).parent.parent.parent / "docs" / "operations.md"
 
 
 def scrape(folder: Path, program: str, size: int) -> str:
-    """What a cluster's first member tells after a bit of everything; of several members one is lost."""
+    """Run a mixed workload, stop one member if there are several, and return the first one's metrics."""
     cluster = Cluster(folder, size, flags=("--snapshot-count", "50"))
     if program == "etcd":
         for member in cluster.members:
@@ -46,14 +46,14 @@ def kinds_of(text: str) -> dict[str, str]:
 
 
 def labels_of(text: str) -> dict[str, set[str]]:
-    """The label names of each time series, by its name."""
+    """Return the label names of each time series, by metric name."""
     found: dict[str, set[str]] = {}
     for name, labels in re.findall(r"^([a-zA-Z_:]+)(?:\{(.*)\})? ", text, re.MULTILINE):
         found.setdefault(name, set()).update(re.findall(r'([a-zA-Z_]+)="', labels))
     return found
 
 
-def test_every_name_of_etcds_metrics_is_there_or_listed_with_its_reason(tmp_path: Path) -> None:
+def test_every_etcd_metric_is_exported_or_documented_as_missing(tmp_path: Path) -> None:
     real, ours = scrape(tmp_path / "real", "etcd", 3), scrape(tmp_path / "ours", "tercet", 3)
     listed = set(re.findall(r"^\| `((?:etcd|go)_\w+)` \| .+ \|$", OPERATIONS.read_text(), re.MULTILINE))
     theirs, here = kinds_of(real), kinds_of(ours)
@@ -69,8 +69,8 @@ def test_every_name_of_etcds_metrics_is_there_or_listed_with_its_reason(tmp_path
     assert differ == {}
 
 
-def test_what_has_happened_is_told_as_etcd_tells_it(tmp_path: Path) -> None:
-    """Names alone would be easy: each of these has to have counted."""
+def test_metric_values_reflect_the_workload(tmp_path: Path) -> None:
+    """Check values, because matching names do not prove that the metrics are updated."""
     text = scrape(tmp_path, "tercet", 1)
     values = {
         line.rpartition(" ")[0]: float(line.rpartition(" ")[2])

@@ -1,4 +1,4 @@
-"""packaging/monitoring with a real Prometheus: a healthy cluster is quiet, each alert fires by its fault."""
+"""Test ``packaging/monitoring`` with Prometheus: each alert fires on its fault and not otherwise."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ ALERTS = re.findall(r"- alert: (\w+)", (SHIPPED / "alerts.yml").read_text())
 
 
 class Prometheus:
-    """A running server with the shipped files; only addresses and patience differ."""
+    """A Prometheus server with the shipped configuration, except for addresses and intervals."""
 
     def __init__(self, folder: Path, cluster: Cluster) -> None:
         folder.mkdir()
         settings = (SHIPPED / "prometheus.yml").read_text()
-        settings = settings.replace("scrape_interval: 15s", "scrape_interval: 1s")  # as long as answers take
+        settings = settings.replace("scrape_interval: 15s", "scrape_interval: 1s")  # leaves time to respond
         settings = settings.replace("evaluation_interval: 15s", "evaluation_interval: 500ms")
         targets = json.dumps([member.endpoint for member in cluster.members])
         settings = re.sub(r"targets: \[\"127.*\]", f"targets: {targets}", settings, count=1)
@@ -67,7 +67,7 @@ class Prometheus:
         return {row["metric"]["alertname"] for row in self.query('ALERTS{alertstate="firing"}')}
 
     def wait_for(self, alert: str, cause: Callable[[], None] = lambda: None) -> None:
-        """Wait until an alert fires, and until then cause it again and again."""
+        """Call ``cause`` repeatedly until the alert fires."""
 
         def fires() -> bool:
             if alert not in self.firing():
@@ -80,7 +80,7 @@ class Prometheus:
 
 @pytest.fixture(scope="module")
 def stuck(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """While this file exists the third member's disk does not answer."""
+    """Return the path of a file that stalls the third member's disk while it exists."""
     return tmp_path_factory.mktemp("disk") / "stuck"
 
 
@@ -104,7 +104,7 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster) -> It
 
 
 def lead(cluster: Cluster, place: int) -> None:
-    """Have a member lead. One that is behind is asked again: a transfer is given up after a second."""
+    """Transfer leadership to a member. Retry, because a transfer to a lagging member aborts after 1 s."""
     target = cluster.members[place]
     body = {"targetID": target.status()["header"]["member_id"]}
 
@@ -118,7 +118,7 @@ def lead(cluster: Cluster, place: int) -> None:
 
 
 def write_many(cluster: Cluster, count: int) -> None:
-    """Many small writes at once, of which some may fail."""
+    """Send many small writes concurrently, ignoring failures."""
 
     async def run() -> None:
         world = real_world("writer")
@@ -135,24 +135,26 @@ def write_many(cluster: Cluster, count: int) -> None:
     trio.run(run)
 
 
-def test_promtool_finds_nothing_wrong() -> None:
+def test_promtool_accepts_the_rules_and_config() -> None:
     for what, name in (("rules", "alerts.yml"), ("config", "prometheus.yml")):
         done = subprocess.run(["promtool", "check", what, SHIPPED / name], capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
 
 
-def test_a_healthy_cluster_is_quiet_and_fills_the_dashboard(cluster: Cluster, prometheus: Prometheus) -> None:
+def test_healthy_cluster_fires_no_alert_and_fills_the_dashboard(
+    cluster: Cluster, prometheus: Prometheus
+) -> None:
     panels = json.loads((SHIPPED / "dashboard.json").read_text())["panels"]
     expressions = {target["expr"] for panel in panels for target in panel.get("targets", ())}
     assert len(expressions) > 15
     for expression in expressions:
         plain = expression.replace("$job", "tercet").replace("$__rate_interval", "5s")
         wait_until(f"the dashboard shows {plain}", lambda plain=plain: prometheus.query(plain))
-    # The disk here may really be slow now and then, and others may want the processor for a moment.
-    wait_until("it is quiet", lambda: prometheus.firing() <= {"TercetSlowDisk"})
+    # The test host may really have a slow disk or brief CPU contention.
+    wait_until("no alert fires", lambda: prometheus.firing() <= {"TercetSlowDisk"})
 
 
-def test_each_alert_fires_by_its_fault(cluster: Cluster, prometheus: Prometheus, stuck: Path) -> None:
+def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus, stuck: Path) -> None:
     seen: list[str] = []
 
     def expect(*alerts: str, cause: Callable[[], None] = lambda: None) -> None:
@@ -162,7 +164,7 @@ def test_each_alert_fires_by_its_fault(cluster: Cluster, prometheus: Prometheus,
 
     lead(cluster, 0)
     stuck.touch()
-    # How many it takes depends on the last quick sync.
+    # The number of writes needed depends on the last fast fsync.
     expect("TercetMemberBehind", cause=lambda: write_many(cluster, 3000))
     stuck.unlink()
     expect("TercetSlowDisk")
@@ -182,7 +184,7 @@ def test_each_alert_fires_by_its_fault(cluster: Cluster, prometheus: Prometheus,
     numbers = count()
 
     def fill() -> None:
-        """A megabyte more, until there is no room."""
+        """Write about 1 MB toward the backend quota."""
         body = {"key": base64.b64encode(b"%d" % next(numbers)).decode(), "value": "eHh4" * 350_000}
         cluster.members[0].http("/v3/kv/put", body)
 
@@ -191,10 +193,10 @@ def test_each_alert_fires_by_its_fault(cluster: Cluster, prometheus: Prometheus,
 
     cluster.members[2].stop()
     expect("TercetMemberDown")
-    wait_until("two are enough", lambda: "TercetWritesStopped" not in prometheus.firing())
+    wait_until("two members still accept writes", lambda: "TercetWritesStopped" not in prometheus.firing())
     cluster.members[1].stop()
     expect("TercetWritesStopped", "TercetNoLeader")
-    with ThreadPoolExecutor(8) as pool:  # deletions, as a full database refuses all else at once
+    with ThreadPoolExecutor(8) as pool:  # use deletes: a full backend rejects other writes immediately
         path, body = "/v3/kv/deleterange", {"key": "bm8="}
         assert set(pool.map(lambda _: cluster.members[0].http(path, body), range(8))) == {None}
     expect("TercetWritesFail")

@@ -1,8 +1,8 @@
-"""Patroni, the high-availability manager of PostgreSQL, on our JSON gateway and on API 2: fail over, recover.
+"""Failover and recovery of Patroni, the PostgreSQL HA manager, over the JSON gateway and the v2 API.
 
-Two Patroni nodes, each with a PostgreSQL of its own, keep their leader key, their lease and their watches in
-a three-member cluster. PostgreSQL refuses to run as root: as root, the processes run in a user namespace in
-which they are somebody else.
+Two Patroni nodes, each with a PostgreSQL server, keep their leader key, lease and watches in a three-member
+cluster. PostgreSQL does not run as root, so under root the processes run in a user namespace with another
+UID.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class PatroniNode:
             )  # fmt: skip
 
     def leader_key(self) -> str:
-        """What the cluster holds, by the API that Patroni speaks."""
+        """Read the leader key through the API that Patroni uses."""
         if self._mode == "etcd3":
             return self._cluster.etcdctl("get", "/service/demo/leader", "--print-value-only").strip()
         url = f"http://{self._cluster.leader().endpoint}/v2/keys/service/demo/leader"
@@ -95,7 +95,7 @@ class PatroniNode:
         return [int(pid_file.read_text().split("\n")[0])] if pid_file.exists() else []
 
     def state(self) -> dict[str, Any]:
-        """What Patroni's own REST API says; empty while it does not answer."""
+        """Return the state from Patroni's REST API, or an empty dict if it does not respond."""
         try:
             with urllib.request.urlopen(f"http://{HOST}:{self.api_port}/patroni", timeout=3) as answer:
                 return dict(json.loads(answer.read()))
@@ -125,9 +125,9 @@ class PatroniNode:
 def nodes(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> Iterator[tuple[Cluster, PatroniNode, PatroniNode]]:
-    """By Patroni's name for the API that it speaks: the gateway's, or API 2."""
+    """Yield a cluster and two nodes. Patroni calls the gateway ``etcd3`` and the v2 API ``etcd``."""
     if not POSTGRESQL or not (PATRONI / "patroni").exists():
-        missing_program("PostgreSQL or Patroni is not installed; `make debian tools` does it")
+        missing_program("PostgreSQL or Patroni is not installed; run `make debian tools`")
     with Cluster(tmp_path / "etcd", 3, flags=("--enable-v2",)) as cluster:
         alpha, beta = (PatroniNode(name, tmp_path, cluster, request.param) for name in ("alpha", "beta"))
         pair = alpha, beta
@@ -150,17 +150,17 @@ def test_patroni_elects_fails_over_and_recovers(nodes: tuple[Cluster, PatroniNod
     before = alpha.sql(timeline)
 
     leader = cluster.leader()
-    leader.stop(signal.SIGKILL)  # of the three members: Patroni goes on with the others
+    leader.stop(signal.SIGKILL)  # Patroni must fail over to the other two members
     cluster.wait_healthy([member for member in cluster.members if member is not leader])
-    wait_until("alpha says that it is primary", alpha.is_primary)
-    assert alpha.sql(timeline) == before, "it was primary all the time"
+    wait_until("alpha reports that it is primary", alpha.is_primary)
+    assert alpha.sql(timeline) == before, "alpha must have stayed primary"
     leader.start()
 
     alpha.kill()
-    wait_until("beta takes over once alpha's lease has run out", beta.is_primary)
+    wait_until("beta takes over after alpha's lease expires", beta.is_primary)
     assert beta.sql("insert into t values (2); select count(*) from t").splitlines()[-1] == "2"
 
     alpha.start()
-    wait_until("alpha comes back as a replica", alpha.is_replica)
+    wait_until("alpha rejoins as a replica", alpha.is_replica)
     wait_until("alpha has both rows", lambda: alpha.sql("select count(*) from t") == "2")
     assert beta.leader_key() == "beta"

@@ -1,4 +1,4 @@
-"""A member as a process: its log's places and shapes, its supervisor, its separate ports."""
+"""The member process: log outputs and formats, systemd notification and separate listeners."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .processes import HOST, PATIENCE, Cluster, environment, free_ports, wait_un
 READY = "ready to serve client requests"
 
 
-def test_the_log_goes_where_it_was_told_to(tmp_path: Path) -> None:
+def test_log_is_written_to_every_configured_output(tmp_path: Path) -> None:
     one, two = tmp_path / "one.log", tmp_path / "two.log"
     with Cluster(tmp_path / "data", flags=[f"--log-outputs={one},stdout,{two}"]) as cluster:
         wait_until("the member is ready", lambda: READY in cluster.members[0].log)
@@ -27,7 +27,7 @@ def test_the_log_goes_where_it_was_told_to(tmp_path: Path) -> None:
         assert READY in [line["msg"] for line in lines]
 
 
-def test_console_lines_are_for_people(tmp_path: Path) -> None:
+def test_console_log_format_is_tab_separated(tmp_path: Path) -> None:
     with Cluster(tmp_path, flags=["--log-format=console"]) as cluster:
         cluster.members[0].stop()
         time, level, message, *_ = cluster.members[0].log.splitlines()[0].split("\t")
@@ -40,7 +40,7 @@ def test_console_lines_are_for_people(tmp_path: Path) -> None:
      'error verifying flags, open sink "/nope/x": open /nope/x: no such file or directory. See'),
     (["--log-level=foo"], 'unknown level "foo"'),
 ])  # fmt: skip
-def test_a_log_that_cannot_be_is_an_error_at_once(flags: list[str], words: str) -> None:
+def test_invalid_log_flags_fail_at_startup(flags: list[str], words: str) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tercet", *flags],
         capture_output=True,
@@ -79,8 +79,8 @@ def test_readiness_is_logged_and_sent_to_systemd_only_with_a_quorum(
             cluster.end()
 
 
-def test_http_clients_can_have_ports_of_their_own(tmp_path: Path) -> None:
-    """gRPC and HTTP apart, and metrics on a third address: each serves its own kind alone."""
+def test_http_and_metrics_can_use_separate_ports(tmp_path: Path) -> None:
+    """With separate gRPC, HTTP and metrics listeners, each serves only its own protocol."""
     http, metrics = free_ports(2)
     flags = [
         f"--listen-{kind}-urls=http://{HOST}:{port}"
@@ -100,7 +100,7 @@ def test_http_clients_can_have_ports_of_their_own(tmp_path: Path) -> None:
             assert plain.recv(1000) == b""
 
 
-def test_a_member_that_never_syncs_says_so_and_serves(tmp_path: Path) -> None:
+def test_unsafe_no_fsync_logs_a_warning_and_serves(tmp_path: Path) -> None:
     with Cluster(tmp_path, flags=["--unsafe-no-fsync"]) as cluster:
         member = cluster.members[0]
         assert "--unsafe-no-fsync" in member.log
@@ -111,7 +111,7 @@ def test_a_member_that_never_syncs_says_so_and_serves(tmp_path: Path) -> None:
         assert member.http("/v3/kv/range", {"key": "YQ=="})["kvs"][0]["value"] == "Yg=="
 
 
-def test_the_log_can_be_silenced_while_running(tmp_path: Path) -> None:
+def test_log_level_can_be_raised_at_runtime(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         member = cluster.members[0]
         request = urllib.request.Request(
@@ -121,16 +121,16 @@ def test_the_log_can_be_silenced_while_running(tmp_path: Path) -> None:
             assert response.status == 204
         quiet = len(member.log)
         member.stop()
-        wait_until("it has ended", lambda: not member.running())
+        wait_until("the member exits", lambda: not member.running())
         assert len(member.log) == quiet
 
 
-def test_a_survivor_can_be_forced_to_go_on_alone(tmp_path: Path) -> None:
-    """Two of three members are lost for good; the third keeps the data, and takes new members."""
+def test_force_new_cluster_recovers_from_a_single_survivor(tmp_path: Path) -> None:
+    """After the permanent loss of 2 of 3 members, the survivor keeps its data and accepts writes."""
     with Cluster(tmp_path, 3) as cluster:
         cluster.members[0].http("/v3/kv/put", {"key": "YQ==", "value": "Yg=="})
         survivor, *lost = cluster.members
-        wait_until("it has the key", lambda: survivor.http(
+        wait_until("the survivor has the key", lambda: survivor.http(
             "/v3/kv/range", {"key": "YQ==", "serializable": True})["kvs"])  # fmt: skip
         for member in cluster.members:
             member.stop()
@@ -146,5 +146,5 @@ def test_a_survivor_can_be_forced_to_go_on_alone(tmp_path: Path) -> None:
         survivor.start()
         cluster.wait_healthy([survivor])
         assert survivor.http("/v3/kv/range", {"key": "YQ=="})["kvs"][0]["value"] == "Yw=="
-        lost[0].start()  # the cluster has gone on without it
-        wait_until("the lost one is told", lambda: not lost[0].running())
+        lost[0].start()  # no longer a member
+        wait_until("the removed member exits", lambda: not lost[0].running())

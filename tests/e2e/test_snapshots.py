@@ -1,4 +1,4 @@
-"""Snapshots travel: from real etcd to us and back, with keys, history, leases, users and hashes."""
+"""Snapshot interoperability with etcd in both directions: keys, history, leases, users and hashes."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ PASSWORD = ["--user", "root:secret"]
 
 
 def one(folder: Path, program: str) -> Cluster:
-    """One member, ``etcd`` or ``tercet``, on ports of its own."""
-    cluster = Cluster(folder, token="travel", flags=("--bcrypt-cost", "4"))  # every command logs in
+    """Return a one-member cluster that runs ``etcd`` or ``tercet``."""
+    cluster = Cluster(folder, token="travel", flags=("--bcrypt-cost", "4"))  # every command authenticates
     use(cluster.members[0], program)
     return cluster
 
@@ -41,7 +41,7 @@ def use(member: Member, program: str) -> None:
 
 
 def write_history(cluster: Cluster) -> None:
-    """Puts, deletions, transactions, a compaction, long values, a lease, users."""
+    """Write puts, deletes, a transaction, a compaction, large values, a lease and users."""
     ctl = cluster.etcdctl
     for number in range(8):
         ctl("put", f"key/{number}", f"value {number}")
@@ -62,7 +62,7 @@ def write_history(cluster: Cluster) -> None:
 
 
 def picture(cluster: Cluster) -> dict[str, Any]:
-    """What a client sees, without what differs from cluster to cluster."""
+    """Return the client-visible state, without cluster-specific fields."""
     ctl = cluster.etcdctl
     found = json.loads(ctl(*PASSWORD, "get", "", "--prefix", "-w", "json"))
     past = json.loads(ctl(*PASSWORD, "get", "", "--prefix", "--rev=13", "-w", "json"))
@@ -86,7 +86,7 @@ def picture(cluster: Cluster) -> dict[str, Any]:
 
 
 def restore_here(snapshot: Path, cluster: Cluster, **options: Any) -> str:
-    """Our own restore, for the first member of ``cluster``."""
+    """Restore a snapshot for the first member of ``cluster`` with Tercet's implementation."""
     members = {member.name: (peer_url(member),) for member in cluster.members}
     first = cluster.members[0]
     wanted = RestoreOptions(**{
@@ -120,7 +120,7 @@ def restore_with_etcdctl(snapshot: Path, cluster: Cluster) -> None:
         ("tercet", restore_with_etcdctl, "etcd"),
     ],
 )
-def test_a_cluster_goes_on_from_the_snapshot_of_another(
+def test_snapshot_restores_across_implementations(
     tmp_path: Path, source: str, restoring: Callable[[Path, Cluster], object], target: str
 ) -> None:
     snapshot = tmp_path / "snapshot.db"
@@ -135,7 +135,7 @@ def test_a_cluster_goes_on_from_the_snapshot_of_another(
         cluster.etcdctl(*PASSWORD, "put", "key/new", "1")
         members = cluster.etcdctl(*PASSWORD, "member", "list")
         assert "started, n1" in members and len(members.splitlines()) == 1
-        if target == "tercet":  # the log goes on where the snapshot ended
+        if target == "tercet":  # writes after the restore must survive a crash
             cluster.members[0].stop(signal.SIGKILL)
             cluster.members[0].start()
             cluster.wait_healthy()
@@ -143,7 +143,7 @@ def test_a_cluster_goes_on_from_the_snapshot_of_another(
 
 
 def old_api(cluster: Cluster, target: str, form: str | None = None) -> str:
-    """Ask for a path of API 2, or put what the form says."""
+    """GET a v2 API path, or PUT ``form`` to it."""
     url = f"http://{cluster.members[0].endpoint}/v2/{target}"
     data = None if form is None else form.encode()
     request = urllib.request.Request(url, data, method="GET" if form is None else "PUT")
@@ -152,8 +152,8 @@ def old_api(cluster: Cluster, target: str, form: str | None = None) -> str:
 
 
 @pytest.mark.parametrize(("restorer", "target"), [("ours", "etcd"), ("etcdctl", "tercet")])
-def test_the_keys_of_api_2_travel_with_our_snapshots(tmp_path: Path, restorer: str, target: str) -> None:
-    """Either way of restoring one, and either program on what comes out."""
+def test_snapshots_include_v2_keys(tmp_path: Path, restorer: str, target: str) -> None:
+    """Cover both restore tools and both servers."""
     source, other = one(tmp_path / "a", "tercet"), one(tmp_path / "b", target)
     for member in (*source.members, *other.members):
         member.arguments.append("--enable-v2")
@@ -184,7 +184,7 @@ def _without_ttl(text: str) -> str:
 
 
 @pytest.mark.parametrize("target", ["tercet", "etcd"])
-def test_revisions_that_clients_have_seen_are_skipped_over(tmp_path: Path, target: str) -> None:
+def test_bump_revision_skips_revisions_that_clients_have_seen(tmp_path: Path, target: str) -> None:
     snapshot = tmp_path / "snapshot.db"
     with one(tmp_path / "source", "tercet") as cluster:
         for number in range(5):
@@ -202,7 +202,7 @@ def test_revisions_that_clients_have_seen_are_skipped_over(tmp_path: Path, targe
         assert json.loads(cluster.etcdctl("put", "key/2", "x", "-w", "json"))["header"]["revision"] == 1008
 
 
-def test_the_database_hash_is_the_one_of_etcd_for_the_same_history(tmp_path: Path) -> None:
+def test_backend_hash_matches_etcd_for_the_same_history(tmp_path: Path) -> None:
     cluster = one(tmp_path / "both", "etcd")
     found = []
     for program in ("etcd", "tercet"):
@@ -216,7 +216,7 @@ def test_the_database_hash_is_the_one_of_etcd_for_the_same_history(tmp_path: Pat
     assert found[0] == found[1]
 
 
-def test_three_members_are_restored_from_one_file_and_a_fourth_gets_the_state(tmp_path: Path) -> None:
+def test_three_members_restore_from_one_snapshot_and_agree(tmp_path: Path) -> None:
     snapshot = tmp_path / "snapshot.db"
     with one(tmp_path / "source", "tercet") as source:
         for number in range(50):
@@ -239,7 +239,7 @@ def test_three_members_are_restored_from_one_file_and_a_fourth_gets_the_state(tm
         assert len(cluster.etcdctl("get", "key/", "--prefix", "--keys-only").split()) == 51
 
 
-def test_what_cannot_be_restored_is_refused_with_etcds_words(tmp_path: Path) -> None:
+def test_invalid_restores_fail_with_etcd_error_messages(tmp_path: Path) -> None:
     cluster = one(tmp_path / "source", "tercet")
     with cluster:
         for number in range(20):
@@ -274,8 +274,8 @@ def test_what_cannot_be_restored_is_refused_with_etcds_words(tmp_path: Path) -> 
         restore_here(tmp_path / "good.db", target)
 
 
-def test_a_snapshot_is_of_one_moment_while_writes_go_on(tmp_path: Path) -> None:
-    """Two keys are always written together: no snapshot may show one without the other."""
+def test_snapshot_is_consistent_under_concurrent_writes(tmp_path: Path) -> None:
+    """Two keys are always written in one transaction, so they must match in every snapshot."""
     with one(tmp_path / "source", "tercet") as cluster:
         member = cluster.members[0]
         for number in range(30):
@@ -295,7 +295,7 @@ def test_a_snapshot_is_of_one_moment_while_writes_go_on(tmp_path: Path) -> None:
     pairs = [pair_in(snapshot.read_bytes()) for snapshot in snapshots]
     for left, right in pairs:
         assert left == right
-    assert len(set(pairs)) > 1, "nobody has written meanwhile"
+    assert len(set(pairs)) > 1, "no write happened between the snapshots"
     target = one(tmp_path / "target", "tercet")
     restore_here(snapshots[-1], target)
     with target:
@@ -304,7 +304,7 @@ def test_a_snapshot_is_of_one_moment_while_writes_go_on(tmp_path: Path) -> None:
 
 
 def pair_in(data: bytes) -> tuple[tuple[int, bytes], ...]:
-    """Revision and value of the two keys in a snapshot."""
+    """Return the revision and value of the two keys in a snapshot."""
     source = Import(lambda offset, length: data[offset : offset + length], len(data))
     newest = {record.key: record for record in source.records() if record.key.startswith(b"pair/")}
     found = [newest[key] for key in (b"pair/a", b"pair/b")]

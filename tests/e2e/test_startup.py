@@ -1,4 +1,4 @@
-"""What a start may run into: another process on the data directory, a first start or a restore that died."""
+"""Startup with a locked data directory, or after a crash during the first start or a restore."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ import pytest
 
 from .processes import PATIENCE, PATIENT, Cluster, Member, environment, free_ports, wait_until
 
-#: What appears in the data directory of a member that starts for the first time, in this order.
+#: Paths that the first start of a member creates in its data directory, in order.
 _APPEARING = ("member", "member/wal/lock", "member/wal/*.wal", "member/backend*")
-#: And in that of a restore.
+#: Paths that a restore creates, in order.
 _RESTORED = ("member", "member/restoring", "member/snap/db", "member/wal/*.wal")
 
 
 def kill_when(process: subprocess.Popen[bytes], folder: Path, pattern: str) -> None:
-    """Kill as soon as something appears; it may have ended before."""
+    """Kill the process as soon as a path matches ``pattern``, unless it has already exited."""
     wait_until(
-        f"{pattern} appears or the program ends",
+        f"{pattern} appears or the process exits",
         lambda: any(folder.glob(pattern)) or process.poll() is not None,
     )
     process.kill()
     process.wait()
 
 
-def test_a_second_process_on_a_data_directory_is_told_and_ends_and_the_first_goes_on(tmp_path: Path) -> None:
+def test_second_process_on_a_data_directory_exits_and_the_first_serves(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         first = cluster.members[0]
         client, peer = free_ports(2)
@@ -50,9 +50,7 @@ def test_a_second_process_on_a_data_directory_is_told_and_ends_and_the_first_goe
 
 
 @pytest.mark.parametrize("appearing", _APPEARING)
-def test_a_member_killed_while_it_starts_for_the_first_time_starts_the_second_time(
-    tmp_path: Path, appearing: str
-) -> None:
+def test_member_killed_during_its_first_start_can_start_again(tmp_path: Path, appearing: str) -> None:
     cluster = Cluster(tmp_path)
     (member,) = cluster.members
     try:
@@ -69,7 +67,7 @@ def test_a_member_killed_while_it_starts_for_the_first_time_starts_the_second_ti
 
 @pytest.fixture(scope="module")
 def snapshot(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A snapshot with 50 keys."""
+    """Create a snapshot with 50 keys."""
     folder = tmp_path_factory.mktemp("snapshot")
     with Cluster(folder / "source", token="old") as source:
         for number in range(50):
@@ -81,10 +79,10 @@ def snapshot(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("appearing", _RESTORED)
-def test_a_restore_that_was_killed_never_passes_for_the_whole_state(
+def test_interrupted_restore_is_never_served_as_complete(
     tmp_path: Path, snapshot: Path, appearing: str
 ) -> None:
-    """A member on what it left has all keys or refuses, and so does a second restore into it."""
+    """A member either serves all keys or fails to start. A second restore into the directory fails."""
     target = Cluster(tmp_path / "target", token="new")
     (member,) = target.members
     peer = member.arguments[member.arguments.index("--initial-advertise-peer-urls") + 1]
@@ -101,13 +99,13 @@ def test_a_restore_that_was_killed_never_passes_for_the_whole_state(
     try:
         member.start()
         assert member.process is not None
-        wait_until("it serves or ends", lambda: member.healthy() or not member.running())
+        wait_until("the member serves or exits", lambda: member.healthy() or not member.running())
         if member.running():
             found = member.http("/v3/kv/range", {"key": "AA==", "range_end": "AA==", "count_only": True})
             assert found.get("count") == "50" or not began
         else:
             assert member.process.returncode == 1
-            assert "did not come to its end: remove the directory and restore again" in member.log
+            assert "is incomplete: remove the directory and restore again" in member.log
             assert "Traceback" not in member.log
     finally:
         target.end()

@@ -1,4 +1,4 @@
-"""tercetctl and tercetutl as programs, against members that are programs."""
+"""Run tercetctl and tercetutl as processes against real members."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def line(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline()
 
 
-def test_keys_of_any_bytes_and_a_value_from_standard_input(cluster: Cluster) -> None:
+def test_put_accepts_binary_keys_and_a_value_from_stdin(cluster: Cluster) -> None:
     assert said(cluster, "put", "ctl/in", stdin="two\nlines\n") == "OK\n"
     assert said(cluster, "get", "ctl/in") == "ctl/in\ntwo\nlines\n\n"
     raw = [os.fsencode(word) for word in CTL] + [b"put", b"ctl/\xff", b"\xfe"]
@@ -63,15 +63,15 @@ def test_keys_of_any_bytes_and_a_value_from_standard_input(cluster: Cluster) -> 
     assert said(cluster, "get", "ctl/", "--prefix", "--hex").endswith("\\x63\\x74\\x6c\\x2f\\xff\n\\xfe\n")
 
 
-def test_a_transaction_from_standard_input(cluster: Cluster) -> None:
+def test_txn_reads_its_script_from_stdin(cluster: Cluster) -> None:
     script = 'ver("ctl/txn") = "0"\n\nput ctl/txn "first value"\n\nget ctl/txn\n\n'
     assert said(cluster, "txn", stdin=script) == "SUCCESS\n\nOK\n"
     assert said(cluster, "txn", stdin=script) == "FAILURE\n\nctl/txn\nfirst value\n"
 
 
-def test_an_interrupted_watch_has_told_everything(cluster: Cluster) -> None:
+def test_watch_prints_events_unbuffered_and_exits_on_sigint(cluster: Cluster) -> None:
     watching = started(cluster, "watch", "ctl/w", "--prev-kv")
-    reached = wait_until("the watch is there", lambda: _watchers(cluster))
+    reached = wait_until("the watch is created", lambda: _watchers(cluster))
     assert reached
     said(cluster, "put", "ctl/w", "1")
     assert [line(watching) for _ in range(3)] == ["PUT\n", "ctl/w\n", "1\n"]
@@ -89,7 +89,7 @@ def _watchers(cluster: Cluster) -> bool:
     return bool(found) and int(found[1]) > 0
 
 
-def test_a_watch_runs_a_command_for_every_event(cluster: Cluster) -> None:
+def test_watch_runs_a_command_for_each_event(cluster: Cluster) -> None:
     said(cluster, "put", "ctl/exec", "v")
     script = "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE; exit 3"
     done = run(cluster, "watch", "ctl/exec", "--rev=1", "--", "sh", "-c", script)
@@ -98,7 +98,7 @@ def test_a_watch_runs_a_command_for_every_event(cluster: Cluster) -> None:
     assert done.stderr == f'command ["sh" "-c" {json.dumps(script)}] error (exit status 3)\n'
 
 
-def test_a_lock_is_held_while_its_command_runs(cluster: Cluster) -> None:
+def test_lock_is_held_while_its_command_runs(cluster: Cluster) -> None:
     holder = started(cluster, "lock", "ctl/lock")
     key = line(holder).strip()
     assert key.startswith("ctl/lock/")
@@ -139,7 +139,7 @@ def test_elect_exits_when_the_leader_key_is_deleted(cluster: Cluster) -> None:
     assert (leader.returncode, error) == (1, "Error: elect: session expired\n")
 
 
-def test_an_election_passes_on(cluster: Cluster) -> None:
+def test_elect_hands_over_when_the_leader_resigns(cluster: Cluster) -> None:
     first = started(cluster, "elect", "ctl/el", "one")
     assert line(first).startswith("ctl/el/")
     assert line(first) == "one\n"
@@ -159,7 +159,7 @@ def test_an_election_passes_on(cluster: Cluster) -> None:
     first.communicate()
 
 
-def test_a_lease_is_kept_alive_until_it_is_revoked(cluster: Cluster) -> None:
+def test_lease_is_kept_alive_until_revoked(cluster: Cluster) -> None:
     lease = said(cluster, "lease", "grant", "30").split()[1]
     keeper = started(cluster, "lease", "keep-alive", lease)
     assert line(keeper) == f"lease {lease} keepalived with TTL(30)\n"
@@ -173,7 +173,7 @@ def test_a_lease_is_kept_alive_until_it_is_revoked(cluster: Cluster) -> None:
     assert (gone.returncode, gone.stdout) == (0, f"lease {lease} expired or revoked.\n")
 
 
-def test_nobody_at_the_endpoint_is_told_after_the_timeout(cluster: Cluster) -> None:
+def test_unreachable_endpoint_is_reported_after_the_timeout(cluster: Cluster) -> None:
     (port,) = free_ports(1)
     done = run(cluster, "get", "k", ETCDCTL_COMMAND_TIMEOUT="300ms", ETCDCTL_ENDPOINTS=f"127.0.0.1:{port}")
     why, error = done.stderr.splitlines()
@@ -181,7 +181,7 @@ def test_nobody_at_the_endpoint_is_told_after_the_timeout(cluster: Cluster) -> N
     assert f"127.0.0.1:{port}: connection refused" in json.loads(why)["error"]
 
 
-def test_a_snapshot_is_saved_looked_at_and_restored(cluster: Cluster, tmp_path: Path) -> None:
+def test_snapshot_save_status_and_restore(cluster: Cluster, tmp_path: Path) -> None:
     said(cluster, "put", "ctl/snap", "kept")
     file = str(tmp_path / "a.db")
     assert said(cluster, "snapshot", "save", file) == f"Snapshot saved at {file}\n"
@@ -204,28 +204,28 @@ def test_a_snapshot_is_saved_looked_at_and_restored(cluster: Cluster, tmp_path: 
     assert compacted == f"Finished defragmenting etcd directory[{restored}]\n"
 
 
-def test_a_file_that_is_no_snapshot_is_refused(cluster: Cluster, tmp_path: Path) -> None:
+def test_snapshot_status_rejects_an_invalid_file(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "garbage.db"
     file.write_bytes(b"no database" * 1000)
     done = run(cluster, "snapshot", "status", str(file))
     assert (done.returncode, done.stderr) == (1, "Error: invalid database\n")
 
 
-def test_a_mirror_copies_what_is_there_and_what_comes(cluster: Cluster, tmp_path: Path) -> None:
+def test_make_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, tmp_path: Path) -> None:
     with Cluster(tmp_path / "other", token="mirror") as other:
         said(cluster, "put", "ctl/m/1", "old")
         destination = other.members[0].endpoint
         mirror = started(cluster, "make-mirror", "--prefix", "ctl/m/", "--dest-prefix", "copy/", destination)
         read = ("get", "copy/", "--prefix")
-        wait_until("the old key is there", lambda: said(other, *read) == "copy/1\nold\n")
+        wait_until("the existing key is mirrored", lambda: said(other, *read) == "copy/1\nold\n")
         said(cluster, "put", "ctl/m/2", "new")
         said(cluster, "del", "ctl/m/1")
-        wait_until("the changes are there", lambda: said(other, *read) == "copy/2\nnew\n")
+        wait_until("the changes are mirrored", lambda: said(other, *read) == "copy/2\nnew\n")
         mirror.kill()
         mirror.communicate()
 
 
-def test_users_roles_and_a_password_from_a_terminal(tmp_path: Path) -> None:
+def test_auth_commands_and_password_prompt(tmp_path: Path) -> None:
     with Cluster(tmp_path, token="auth") as cluster:
         said(cluster, "user", "add", "root:secret")
         made = said(cluster, "user", "add", "ann", "--interactive=false", stdin="pw\n")
@@ -249,7 +249,7 @@ def test_users_roles_and_a_password_from_a_terminal(tmp_path: Path) -> None:
 
 
 def _typed(cluster: Cluster, text: str, *words: str) -> str:
-    """What a command says when a password is typed at its terminal."""
+    """Run a command, type ``text`` at its password prompt, and return its output."""
     ours, theirs = pty.openpty()
     variables = environment() | PATIENT | {"ETCDCTL_ENDPOINTS": cluster.members[0].endpoint}
     command = [*CTL, *words]

@@ -1,4 +1,4 @@
-"""TLS end to end: members as processes, Debian's etcdctl and curl's kind of client in front of them."""
+"""TLS end to end: member processes with etcdctl and HTTPS clients."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import trio
 
 import tercet
 
-from ..net.tls.files import Authority, Pair
+from ..net.tls.certificates import Authority, Pair
 from .processes import HOST, PATIENCE, PATIENT_FLAGS, Cluster, environment, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("etcdctl")
@@ -27,7 +27,7 @@ def context(authority: Authority, client: Pair | None = None) -> ssl.SSLContext:
 
 
 def etcdctl(*words: str, patient: bool = True) -> subprocess.CompletedProcess[str]:
-    """Run etcdctl; not patient: what it does is refused, and it would try again."""
+    """Run etcdctl. Turn ``patient`` off for calls that must fail, which etcdctl retries until timeout."""
     times = PATIENT_FLAGS if patient else ("--command-timeout=2s",)
     return subprocess.run(
         ["etcdctl", *times, *words],
@@ -70,7 +70,7 @@ def test_mutual_tls_between_members_and_with_clients(tmp_path: Path) -> None:
         assert cluster.members[0].http("/version")["etcdserver"] == "3.4.35"
 
 
-def test_three_members_with_self_made_peer_certificates(tmp_path: Path) -> None:
+def test_cluster_forms_with_peer_auto_tls(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=["--peer-auto-tls"], peer_scheme="https") as cluster:
         assert cluster.etcdctl("put", "a", "1") == "OK\n"
         first = cluster.members[0]
@@ -88,8 +88,8 @@ def test_three_members_with_self_made_peer_certificates(tmp_path: Path) -> None:
             assert b"HTTP" not in plain.recv(1000)
 
 
-def test_a_stranger_is_no_peer_when_certificates_are_demanded(tmp_path: Path) -> None:
-    """One member's certificate has another common name than the flag demands: it never joins in."""
+def test_peer_with_a_disallowed_common_name_is_rejected(tmp_path: Path) -> None:
+    """A member whose common name does not match ``--peer-cert-allowed-cn`` never joins."""
     authority = Authority(tmp_path)
     good = authority.sign("member", hosts=[HOST], file="good")
     bad = authority.sign("mallory", hosts=[HOST], file="bad")
@@ -112,15 +112,15 @@ def test_a_stranger_is_no_peer_when_certificates_are_demanded(tmp_path: Path) ->
             one.start()
         cluster.wait_healthy(cluster.members[:2])
         refusal = '"error":"client certificate authentication failed"'
-        wait_until("the stranger is refused", lambda: refusal in cluster.members[0].log)
+        wait_until("the peer is rejected", lambda: refusal in cluster.members[0].log)
         assert mallory.http("/health") in (None, {"health": "false"})
         assert not mallory.healthy()
     finally:
         cluster.end()
 
 
-def test_http_and_https_and_unix_sockets_at_once(tmp_path: Path) -> None:
-    """One port for plain and TLS, a socket file of each kind, and a certificate that nobody gave."""
+def test_member_serves_http_https_and_unix_sockets_together(tmp_path: Path) -> None:
+    """Use one port for both HTTP and HTTPS, a socket file for each, and an auto-generated certificate."""
     port, peer = free_ports(2)
     plain, secure = tmp_path / "plain.sock", tmp_path / "secure.sock"
     listen = f"http://{HOST}:{port},https://{HOST}:{port},unix://{plain},unixs://{secure}"
@@ -148,7 +148,7 @@ def test_http_and_https_and_unix_sockets_at_once(tmp_path: Path) -> None:
         assert not secure.exists()
 
 
-def test_browsers_get_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
+def test_alpn_selects_http1_for_browsers_and_http2_for_grpc(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     pair = authority.sign("member", hosts=[HOST])
     (metrics,) = free_ports(1)
@@ -173,7 +173,7 @@ def test_browsers_get_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
     (["--cert-file=/nope"], "KeyFile and CertFile must both be present[key: , cert: /nope]"),
     ([], "TLS key/cert (--cert-file, --key-file) must be provided for client url"),
 ])  # fmt: skip
-def test_a_member_without_usable_certificates_says_so_and_ends(
+def test_member_without_usable_certificates_exits_with_an_error(
     tmp_path: Path, flags: list[str], words: str
 ) -> None:
     cluster = Cluster(tmp_path / "data", flags=flags, tls=ssl.create_default_context())

@@ -1,5 +1,5 @@
-# A virtual address follows the key that names the leader; arguments: PYTHON VIP_MANAGER FOLDER.
-# Needs a network namespace of its own: it makes an interface there and takes the usual ports.
+# Check that a virtual IP follows the leader key. Arguments: PYTHON VIP_MANAGER DIRECTORY.
+# Run it in a private network namespace: it creates an interface and binds the default ports.
 set -eu
 ip link set lo up
 ip link add vip0 type veth peer name vip1
@@ -12,7 +12,7 @@ member=$!
   --dcs-type etcd --dcs-endpoints http://127.0.0.1:2379 --interval 100 >"$3/manager.log" 2>&1 &
 manager=$!
 
-say() { curl -sf "http://127.0.0.1:2379/v2/keys/service/pg/leader?prevValue=$2" -XPUT -d "value=$1" >/dev/null; }
+set_leader() { curl -sf "http://127.0.0.1:2379/v2/keys/service/pg/leader?prevValue=$2" -XPUT -d "value=$1" >/dev/null; }
 here() { ip -brief address show vip0 | grep -q 10.9.9.9/24; }
 gone() { ! here; }
 log=$3/manager.log
@@ -24,8 +24,8 @@ until_true() {
 first() { curl -sf http://127.0.0.1:2379/v2/keys/service/pg/leader -XPUT -d value=n1 >/dev/null; }
 until_true first
 until_true here
-say n2 n1
+set_leader n2 n1
 until_true gone
-say n1 n2
+set_leader n1 n2
 until_true here
 echo "ok all"

@@ -1,4 +1,4 @@
-"""Plays the recorded cases against Tercet: real etcd's answers, byte for byte."""
+"""Replay the recorded cases against Tercet and compare its responses with real etcd's, byte for byte."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from .playing import HERE, OF_DOCUMENTS, PLACES, RECORDINGS, compared, free_ports, play, read
 from .recorder.normal import Norm
+from .replay import HERE, OF_DOCUMENTS, PLACES, RECORDINGS, compared, free_ports, play, read
 
-#: Each is one fresh server or cluster: `c3_` etcdctl is the client, `h3_` the JSON gateway is asked, `m3_`
-#: more of both.
+#: Each group uses a fresh server or cluster. `c3_` groups use etcdctl, `h3_` groups use the JSON gateway, and
+#: `m3_` groups use both.
 GROUPS = (
     "c3_watch", "c3_member_life", "c3_misc", "m3_auth", "c3_lock", "c3_cluster", "c3_lease", "c3_mirror",
     "h3_watch", "c3_snapshot", "c3_kv", "c3_compact", "c3_auth_enable", "c3_tls", "c3_migrate", "h3_lease",
@@ -30,35 +30,35 @@ pytestmark = pytest.mark.needs("etcdctl")
 
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Every group recorded against Tercet."""
+    """Record every group against Tercet."""
     folder = tmp_path_factory.mktemp("golden")
     play(folder, GROUPS, "--etcd", f"{shlex.quote(sys.executable)} -m tercet")
     return folder
 
 
 def disagreements() -> dict[str, str]:
-    """The cases in which we differ on purpose, and why."""
+    """Return the cases in which Tercet intentionally differs from etcd, with the reasons."""
     found: dict[str, str] = json.loads((HERE / "disagreements.json").read_text())
     return found
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_tercet_answers_as_etcd_does(recorded: Path, group: str) -> None:
+def test_responses_match_etcd(recorded: Path, group: str) -> None:
     differing, listed = compared(recorded, group), disagreements()
     assert {name: pair for name, pair in differing.items() if name not in listed} == {}
     assert [name for name in read(RECORDINGS, group) if name in listed and name not in differing] == []
 
 
-def test_every_listed_disagreement_names_a_case_and_a_reason_and_they_are_few() -> None:
+def test_disagreements_are_few_and_each_has_a_case_and_a_reason() -> None:
     cases, listed = read(RECORDINGS), disagreements()
     assert [name for name in listed if name not in cases] == []
     assert min(map(len, listed.values())) > 10
     assert len(listed) <= DISAGREE_MAX * len(cases)
 
 
-def test_no_recorder_has_the_ports_of_a_cluster_in_the_documents(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those clusters run beside the recorders, for the tests of the README and the recipes."""
-    monkeypatch.setattr(os, "getpid", lambda: 15)  # where the search begins follows from it: a little below
+def test_recorder_ports_exclude_those_of_the_documentation_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clusters of the README and runbook tests run concurrently with the recorders."""
+    monkeypatch.setattr(os, "getpid", lambda: 15)  # start the search just below those ports
     with ExitStack() as held:
         bases = free_ports(8, held)
     assert bases[0] < min(OF_DOCUMENTS) < bases[-1]
@@ -66,8 +66,8 @@ def test_no_recorder_has_the_ports_of_a_cluster_in_the_documents(monkeypatch: py
 
 
 @pytest.mark.parametrize("form", ["%x", "%16x", "%016x", "%d"])
-def test_an_id_is_found_however_it_is_printed(form: str) -> None:
-    """etcdctl pads with spaces: one cluster in sixteen has an id of fifteen digits or fewer."""
+def test_normalizer_replaces_an_id_in_every_format(form: str) -> None:
+    """etcdctl pads IDs with spaces, and 1 cluster in 16 has an ID of 15 digits or fewer."""
     norm = Norm()
     norm.add_id(0xABCDEF0123, "<ID>")
     for text in ("updated in cluster %s\n", "id: %s, abcdef0123456789 stays"):
@@ -78,8 +78,8 @@ def test_an_id_is_found_however_it_is_printed(form: str) -> None:
 @pytest.mark.parametrize(
     "form", ["lease %x granted", "%x", "mylock/%x", '{"lease":"%d"}', '{"ID": %d,', "64 mylock/%x"]
 )
-def test_a_lease_is_found_however_short_it_is(digits: int, form: str) -> None:
-    """One cluster in 128 has leases of fourteen digits or fewer, which nobody pads."""
+def test_normalizer_replaces_short_lease_ids(digits: int, form: str) -> None:
+    """In 1 cluster of 128, lease IDs have 14 digits or fewer and are printed without padding."""
     lease = int("7a1fffc199c0632d"[-digits:], 16)
     text = form.removeprefix("64 ") % lease
     if form.startswith("64 "):

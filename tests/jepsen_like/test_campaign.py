@@ -1,4 +1,4 @@
-"""Runs of the whole cluster in the simulated world: valid, reproducible, and able to fail."""
+"""Simulated cluster runs are valid and reproducible, and they detect planted bugs."""
 
 import json
 from pathlib import Path
@@ -23,12 +23,12 @@ from tercet.jepsen_like.strategies import schedules
 from tercet.jepsen_like.workloads.kv import PROFILES
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule
 
-#: A planted bug that soon shows in a watch; runs that end without a working cluster take 20 times as long.
+#: A planted bug that a watch soon reveals. Bugs that break the cluster make a run 20 times slower.
 PLANTED = "premature-progress"
 
 
 @pytest.mark.parametrize("profile", sorted(PROFILES))
-def test_every_workload_runs_without_faults_and_is_valid(profile: str) -> None:
+def test_every_workload_is_valid_without_faults(profile: str) -> None:
     outcome, record = run_plan(
         Plan(seed=5, seconds=3.0, profile=profile, clients=3, pause_ms=400, schedule=())
     )
@@ -39,22 +39,22 @@ def test_every_workload_runs_without_faults_and_is_valid(profile: str) -> None:
     refusable = ("revoke", "cas", "delete", "refresh") if PROFILES[profile].v2 else ("revoke",)
     failed = [o for o in record.history.operations if o.outcome != "ok" and o.f not in refusable]
     fair = KEY_REFUSALS | ({NO_SPACE.message} if profile == "quota" else set())
-    assert {o.error for o in failed} <= fair, "nothing was broken, so no other is fair"
+    assert {o.error for o in failed} <= fair, "no other error is allowed without faults"
     if PROFILES[profile].watchers:
         assert any(batch.events for watch in record.history.watches for batch in watch.batches)
 
 
-def test_a_run_under_two_hash_seeds_in_two_processes_is_the_same() -> None:
+def test_run_is_identical_across_hash_seeds_and_processes() -> None:
     plans = [Plan(seed=seed, seconds=4.0) for seed in (11, 12)]
     outcomes = list(run_campaign(plans, jobs=1, twice=True))
     assert [outcome.verdict for outcome in outcomes] == ["valid", "valid"]
     for outcome in outcomes:
         again, _ = run_plan(Plan(seed=outcome.seed, seconds=4.0))
-        assert again.digest == outcome.digest, "and here, in a third process, too"
+        assert again.digest == outcome.digest, "the digest must also match in this process"
         assert again.operations == outcome.operations
 
 
-def test_a_trace_changes_nothing_and_can_be_read() -> None:
+def test_tracing_keeps_the_digest_and_writes_a_readable_trace() -> None:
     plan = Plan(seed=11, seconds=3.0)
     parts: list[bytes] = []
     traced, _ = run_plan(plan, parts.append)
@@ -63,7 +63,7 @@ def test_a_trace_changes_nothing_and_can_be_read() -> None:
     assert len(read_trace(b"".join(parts)).records) > 100
 
 
-def test_a_plan_written_out_is_the_same_run() -> None:
+def test_resolved_plan_gives_the_same_run() -> None:
     plan = Plan(seed=13, seconds=3.0)
     full = written_out(plan)
     assert full.schedule is not None and full.clients and full.profile
@@ -76,12 +76,12 @@ def test_a_plan_written_out_is_the_same_run() -> None:
     max_examples=6, deadline=None, derandomize=True, phases=[Phase.generate],
     suppress_health_check=[HealthCheck.too_slow], database=None,
 )  # fmt: skip
-def test_the_cluster_stands_what_hypothesis_thinks_of(schedule: Schedule) -> None:
+def test_cluster_is_valid_under_hypothesis_schedules(schedule: Schedule) -> None:
     outcome, _ = run_plan(Plan(seed=1, seconds=4.0, clients=3, profile="mix", schedule=schedule))
     assert outcome.verdict == "valid", outcome.reason
 
 
-def test_a_call_that_is_repeated_when_nobody_knows_what_became_of_it_is_two_operations() -> None:
+def test_retried_indeterminate_call_is_recorded_as_two_operations() -> None:
     faults = (Fault(0, "client-retry", 6000), Fault(500, "power-cut", 1500, (LEADER,)))
     outcome, record = run_plan(
         Plan(seed=1, profile="append", seconds=6.0, clients=5, schedule=faults, features=())
@@ -92,15 +92,16 @@ def test_a_call_that_is_repeated_when_nobody_knows_what_became_of_it_is_two_oper
 
 
 def parts_of(plan: Plan) -> int:
-    """How many things there are that shrinking can take out of a plan."""
+    """Return the number of elements that shrinking can remove from a plan."""
     return len(plan.schedule or ()) + plan.clients + len(plan.sizes or {})
 
 
-def test_a_planted_bug_is_found_kept_shrunk_replayed_and_reported(tmp_path: Path) -> None:
+def test_planted_bug_is_found_stored_shrunk_replayed_and_reported(tmp_path: Path) -> None:
     invoked = CliRunner().invoke(
         campaign,
-        ["run", "--seeds", "1..60", "--faults", "scenarios:slow-watchers,compacting", "--seconds", "8", "--workload",
-         "watch", "--mutation", PLANTED, "--fail-fast", "--shrink", "0", "--folder", str(tmp_path)],
+        ["run", "--seeds", "1..60", "--faults", "scenarios:slow-watchers,compacting", "--seconds", "8",
+         "--workload", "watch", "--mutation", PLANTED, "--fail-fast", "--shrink", "0",
+         "--folder", str(tmp_path)],
     )  # fmt: skip
     assert invoked.exit_code == 1, invoked.output
     outcome = load_outcomes(tmp_path)[-1]
@@ -118,9 +119,9 @@ def test_a_planted_bug_is_found_kept_shrunk_replayed_and_reported(tmp_path: Path
 
     again = CliRunner().invoke(campaign, ["replay", str(kept / "shrunk")])
     assert again.exit_code == 1
-    assert "the same digest as the first time" in again.output
+    assert "digest matches the original run" in again.output
     shipped, _ = run_plan(msgspec.structs.replace(short, mutation=""))
-    assert shipped.verdict == "valid", "it is the planted bug that fails, not the shipped code"
+    assert shipped.verdict == "valid", "the plan must pass without the planted bug"
 
     report = CliRunner().invoke(campaign, ["report", str(tmp_path)])
     assert report.exit_code == 1
@@ -129,14 +130,14 @@ def test_a_planted_bug_is_found_kept_shrunk_replayed_and_reported(tmp_path: Path
     assert outcome.seed in json.loads(listed.output.splitlines()[0])["failing"]
 
 
-def test_unknown_names_are_refused_before_anything_runs() -> None:
+def test_unknown_names_are_rejected_before_running() -> None:
     for wrong in (["--mutation", "B99"], ["--faults", "meteor"], ["--nodes", "three"], ["--seeds", "9..1"]):
         invoked = CliRunner().invoke(campaign, ["run", *wrong])
         assert invoked.exit_code == 2, wrong
     assert CliRunner().invoke(campaign, ["replay", "no-such-folder"]).exit_code == 2
 
 
-def test_a_summary_counts_what_it_is_told() -> None:
+def test_summary_aggregates_results() -> None:
     def outcome(seed: int, verdict: str, checker: str = "") -> RunResult:
         return RunResult(
             seed=seed, digest="", verdict=verdict, checker=checker, virtual_seconds=1, cpu_seconds=2,
@@ -156,11 +157,12 @@ def test_a_summary_counts_what_it_is_told() -> None:
 
 
 def test_the_search_agrees_with_the_revisions() -> None:
-    """Two checkers that share nothing: etcd's revisions, and a search that does not look at them."""
+    """Compare two independent checkers: the revision-guided one and a search that ignores revisions."""
     _, record = run_plan(Plan(seed=21, seconds=6.0, profile="register", clients=4, pause_ms=400))
     registers = []
     for operation in record.history.operations:
         answer = operation.result
+        operation = msgspec.structs.replace(operation, keep="", prev_kv=False, view=None)  # etcd options
         if operation.f == "put":
             registers.append(msgspec.structs.replace(operation, f="write", result=None))
         else:
@@ -172,8 +174,8 @@ def test_the_search_agrees_with_the_revisions() -> None:
 
 
 @pytest.mark.parametrize("seed", [3, 4])
-def test_who_was_removed_and_hangs_at_its_start_is_no_silent_member(seed: int) -> None:
-    """A watcher that comes to it in the end goes on to another one."""
+def test_removed_member_stuck_at_startup_is_not_a_stalled_watch(seed: int) -> None:
+    """A watch client that connects to that member at the end must move to another one."""
     schedule = (
         Fault(500, "replace", 0, ("n1",)), Fault(900, "slow-disk", 3000, ("n1",), 20000),
         Fault(1000, "kill", 100, ("n1",)), Fault(1500, "kill", 100, ("n1",)),

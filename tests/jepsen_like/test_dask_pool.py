@@ -1,4 +1,4 @@
-"""Campaigns on a Dask cluster: the same outcomes as here, whoever is lost on the way."""
+"""Campaigns on a Dask cluster give the same results as local ones, even if workers are lost."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ async def client(db, chance):
     await db.put("gold", str(chance.randrange(100)))
 
 async def check(db):
-    raise AssertionError("nobody has enough")
+    raise AssertionError("balance too low")
 """
 Start: TypeAlias = Callable[..., "subprocess.Popen[bytes]"]
 
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Starts a program of Dask's, which ends with the test."""
+    """Return a function that starts a Dask process, which is killed when the test ends."""
     with ExitStack() as stack:
 
         def begin(*words: str, path: Path | None = None) -> subprocess.Popen[bytes]:
@@ -56,7 +56,7 @@ def start() -> Iterator[Start]:
 
 @pytest.fixture
 def scheduler(start: Start, tmp_path: Path) -> str:
-    """Address of a scheduler without workers."""
+    """The address of a scheduler without workers."""
     file = tmp_path / "scheduler.json"
     start(
         "dask_scheduler",
@@ -70,7 +70,7 @@ def scheduler(start: Start, tmp_path: Path) -> str:
     )
 
     def is_written() -> bool:
-        """All of it: the scheduler makes the file first, and then fills it."""
+        """Return whether the file is complete. The scheduler creates it before filling it."""
         return file.exists() and file.read_text().endswith("\n}")
 
     wait_until(is_written)
@@ -89,7 +89,7 @@ def add_worker(start: Start, scheduler: str, path: Path | None = None) -> subpro
     return start("dask_worker", scheduler, "--no-nanny", "--no-dashboard", "--nthreads", "1", path=path)
 
 
-def test_a_lost_worker_loses_nothing(start: Start, scheduler: str) -> None:
+def test_lost_worker_loses_no_results(start: Start, scheduler: str) -> None:
     workers = [add_worker(start, scheduler) for _ in range(2)]
     found = {}
     for outcome in run_campaign(PLANS, on=scheduler):
@@ -99,14 +99,14 @@ def test_a_lost_worker_loses_nothing(start: Start, scheduler: str) -> None:
     assert found == {outcome.seed: outcome.digest for outcome in run_campaign(PLANS)}
 
 
-def test_who_has_other_code_is_left_out_and_failures_come_home(
+def test_incompatible_workers_are_excluded_and_failures_are_stored(
     start: Start, scheduler: str, tmp_path: Path
 ) -> None:
     (tmp_path / "none" / "tercet").mkdir(parents=True)
     (tmp_path / "none" / "tercet" / "__init__.py").write_text("raise ImportError('not installed')")
     shutil.copytree(Path(tercet.__file__).parent, tmp_path / "other" / "tercet")
     with (tmp_path / "other" / "tercet" / "core" / "force_new_cluster.py").open("a") as file:
-        file.write("# not what the others have\n")
+        file.write("# differs from the campaign's sources\n")
     for path in (None, tmp_path / "none", tmp_path / "other"):
         add_worker(start, scheduler, path)
     with DaskPool(scheduler) as pool:
@@ -130,11 +130,11 @@ def test_who_has_other_code_is_left_out_and_failures_come_home(
     )
     assert invoked.exit_code == 1, invoked.output
     assert "6 runs: 0 valid, 6 invalid" in invoked.output
-    assert "0 digests differ" in invoked.output
-    assert invoked.output.count(" is left out: it has ") == 2, invoked.output
-    assert "has no Tercet that can do this" in invoked.output
+    assert "0 digest mismatches" in invoked.output
+    assert invoked.output.count(": it has ") == 2, invoked.output
+    assert "has no compatible Tercet" in invoked.output
     kept = load_run(folder / "seed-3")
     assert kept.trace
-    assert "nobody has enough" in kept.outcome.reason
+    assert "balance too low" in kept.outcome.reason
     assert run_plan(kept.outcome.plan)[0].digest == kept.outcome.digest
     assert (folder / "seed-3" / "report.html").exists()

@@ -1,4 +1,4 @@
-"""Runs in which a campaign once blamed members that had done nothing wrong."""
+"""Regression tests for runs in which a campaign reported a false alarm."""
 
 from typing import Final
 
@@ -8,19 +8,19 @@ from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.sim.faults.catalog import Fault
 
 PLANS: Final = {
-    "a start's syncs were begun on a slow disk, and ended long after healing": Plan(
+    "startup fsyncs on a slow disk finish long after healing": Plan(
         seed=19_000_023, nodes=5, seconds=5.0, clients=3, profile="watch", features=("signed-tokens",),
         sizes={}, pause_ms=1000,
         schedule=(Fault(3537, "slow-disk", 500, ("n4",), 20_000), Fault(3714, "power-cut", 200, ("n4",))),
     ),
-    "a feature watched from what was compacted, and began anew until its time was over": Plan(
-        seed=19_000_042, nodes=5, seconds=8.0, clients=2, profile="mix", features=("leases", "auto-compaction"), sizes={},
-        pause_ms=2000, schedule=(),
+    "a feature workload restarts a compacted watch until it times out": Plan(
+        seed=19_000_042, nodes=5, seconds=8.0, clients=2, profile="mix",
+        features=("leases", "auto-compaction"), sizes={}, pause_ms=2000, schedule=(),
     ),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("what", PLANS)
-def test_it_is_valid(what: str) -> None:
+def test_former_false_alarm_is_valid(what: str) -> None:
     outcome, _ = run_plan(PLANS[what])
     assert outcome.verdict == "valid", outcome.reason

@@ -1,4 +1,4 @@
-"""Features stand what the shipped code answers, and find what it must not."""
+"""Feature workloads accept the shipped code and detect planted bugs."""
 
 from collections.abc import Callable
 from math import inf
@@ -40,7 +40,7 @@ from tercet.net.server.services.lease import LeaseService
 from tercet.net.server.startup_gate import StartupGate
 from tercet.sim.faults.catalog import Fault
 
-#: Faults that a workload leaves to the seed, and without which it has nothing to find.
+#: Faults that a workload does not request itself but needs in order to find its bug.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
 
 
@@ -54,29 +54,29 @@ def visit(feature: str, seconds: float = 3.0, seed: int = 3, nodes: int = 3) -> 
 
 
 async def nobody(*_: object) -> None:
-    """Nobody is before us in any line."""
+    """Do nothing. As ``WaitQueue._before``, report that there is no earlier waiter."""
 
 
 def _look_at_first_keys(patch: pytest.MonkeyPatch) -> None:
-    """Who may do something with the first key of a range may do it with all."""
+    """Check permissions only for the first key of a range."""
     covers = IntervalSet.covers
     patch.setattr(IntervalSet, "covers", lambda known, start, _: covers(known, start, start + b"\0"))
 
 
 def _holds_never(*_: object) -> Steps[bool]:
-    """A comparison over a range."""
+    """Fail every comparison over a range."""
     yield from ()
     return False
 
 
 def _forget_pins(patch: pytest.MonkeyPatch) -> None:
-    """A compaction drops what a read that is under way has yet to come to."""
+    """Let a compaction drop data that an in-flight read still needs."""
     patch.setattr(Store, "pin", lambda *_: None)
     patch.setattr(Store, "unpin", lambda *_: None)
 
 
 def _join_any_round(patch: pytest.MonkeyPatch) -> None:
-    """Who asks to read is served by a round that had begun before."""
+    """Serve a read from a ReadIndex round that started before the request."""
 
     def ask(reads: ReadIndexQueue, done: Done, deadline: float) -> None:
         rounds = [found.readers for found in reads._rounds.values()]
@@ -86,19 +86,19 @@ def _join_any_round(patch: pytest.MonkeyPatch) -> None:
 
 
 def _drop_all(table: dict[object, dict[object, None]], place: object, _: object) -> bool:
-    """With one watch of a range all end."""
+    """Drop all watches of a range when one of them is canceled."""
     return table.pop(place, None) is not None
 
 
 class _Kept(dict[object, object]):
-    """Forgets nothing."""
+    """A dict that ignores ``clear``."""
 
     def clear(self) -> None:
         pass
 
 
 def _keep_what_is_prepared(patch: pytest.MonkeyPatch) -> None:
-    """Calls of the version before are still carried out where there was one like them."""
+    """Keep prepared calls of the previous version across an upgrade."""
     begin = Machines.__init__
 
     def begin_otherwise(machines: Machines, *arguments: Any) -> None:
@@ -108,13 +108,13 @@ def _keep_what_is_prepared(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Machines, "__init__", begin_otherwise)
 
 
-#: Where one has to meet another, or wait until somebody may be refused.
+#: Longer runs for workloads that need contention or must wait for authentication.
 SECONDS = {
-    "lock": 9.0, "leases": 6.0, "auto-compaction": 6.0, "permissions": 6.0, "signed-tokens": 8.0, "tokens": 8.0,
-    "upgrades": 7.0,
+    "lock": 9.0, "leases": 6.0, "auto-compaction": 6.0, "permissions": 6.0, "signed-tokens": 8.0,
+    "tokens": 8.0, "upgrades": 7.0,
 }  # fmt: skip
 
-#: By feature, a mistake that it must find.
+#: For each feature workload, a bug that it must find.
 MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "v2-keys": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
     "lock": lambda patch: patch.setattr(WaitQueue, "_before", nobody),
@@ -139,28 +139,30 @@ MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 }
 
 
-def test_every_feature_has_a_mistake_to_find() -> None:
+def test_every_feature_has_a_planted_bug() -> None:
     assert sorted(MISTAKES) == sorted(FEATURES)
 
 
 @pytest.mark.parametrize("feature", sorted(MISTAKES))
-def test_a_feature_finds_a_mistake_in_what_it_uses(feature: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the first run or a later one: not every feature comes by it each time."""
+def test_feature_workload_finds_its_planted_bug(feature: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Try several seeds, because not every run triggers the bug."""
     MISTAKES[feature](monkeypatch)
     runs = (visit(feature, SECONDS.get(feature, 3.0), seed) for seed in range(3, 13))
     outcome, record = next(run for run in runs if run[0].verdict != "valid")
     assert (outcome.verdict, outcome.checker) == ("invalid", feature), outcome.reason
-    assert outcome.reason.startswith(record.verdict.core[-1].error), "whatever else is wrong, too"
+    assert outcome.reason.startswith(record.verdict.core[-1].error), (
+        "the anomaly must come before other problems"
+    )
 
 
 @pytest.mark.parametrize("mutation", ["apply-depends-on-clock", "set-order-per-member"])
-def test_the_machines_workload_finds_a_result_that_depends_on_the_member(mutation: str) -> None:
+def test_machines_workload_finds_member_dependent_results(mutation: str) -> None:
     plan = Plan(seed=3, seconds=2.0, clients=1, schedule=(), features=("machines",), mutation=mutation)
     outcome, _ = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "machines"), outcome.reason
 
 
-def test_a_past_that_members_forget_too_early_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     compact = Compactor._compact
 
     async def compact_all(compactor: Compactor, _: int) -> bool:
@@ -168,23 +170,23 @@ def test_a_past_that_members_forget_too_early_is_missed(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(Compactor, "_compact", compact_all)
     outcomes = (visit("auto-compaction", 6.0, seed)[0] for seed in range(3, 13))
-    assert any("were to be kept" in one.reason for one in outcomes)
+    assert any("must be retained" in one.reason for one in outcomes)
 
 
-def test_who_waits_at_the_only_member_is_told() -> None:
-    """What is asked of it meanwhile takes another connection."""
+def test_v2_watch_works_on_a_single_member() -> None:
+    """Requests made during the watch use another connection."""
     outcome, _ = visit("v2-keys", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
 
 
-def test_keys_may_all_be_there_for_good_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ttls_workload_accepts_only_permanent_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ttl, "_TTLS", (0,))
     outcome, _ = visit("ttls", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
 
 
-def test_what_was_deleted_at_the_compacted_revision_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A watch may begin there, and hears of all that happened in it."""
+def test_large_range_finds_lost_deletion_at_the_compact_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A watch may start at the compact revision and must receive all of its events."""
 
     def forget_deletions(store: Store, revision: int, *args: Any) -> Any:
         events, after = yield from events_in_pages(store, revision, *args)
@@ -195,21 +197,21 @@ def test_what_was_deleted_at_the_compacted_revision_is_told(monkeypatch: pytest.
     monkeypatch.setattr(Store, "events_in_pages", forget_deletions)
     outcome, _ = visit("large-range")
     assert outcome.checker == "large-range"
-    assert "what a watch from" in outcome.reason
+    assert "the events of a watch from" in outcome.reason
 
 
-def test_who_was_told_that_a_lease_goes_on_can_rely_on_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lease whose end is in the log already can be renewed no more."""
-    monkeypatch.setattr(leases, "_ENDINGS", 1.0)
+def test_leases_workload_finds_renewal_of_an_expiring_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lease whose revocation is already in the log must not be renewable."""
+    monkeypatch.setattr(leases, "_EXPIRY_FRACTION", 1.0)
     assert visit("leases", 6.0)[0].verdict == "valid"
     monkeypatch.setattr(Deadlines, "get", lambda known, lease: inf if lease in known._ends else None)
     outcome, _ = visit("leases", 6.0)
     assert outcome.checker == "leases"
-    assert "which was renewed: 0, should be 1" in outcome.reason
+    assert "the key count of renewed lease" in outcome.reason and ": 0, should be 1" in outcome.reason
 
 
-def test_leases_end_though_leadership_goes_to_and_fro(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A leader that comes back thinks that it has ended what it had only begun to end."""
+def test_lease_workload_finds_missed_expiry_after_leader_flap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reelected leader wrongly assumes that the expiries it had started are complete."""
     begin = LeaseExpirer.__init__
 
     def begin_otherwise(keeper: LeaseExpirer, *arguments: Any, **named: Any) -> None:
@@ -219,17 +221,17 @@ def test_leases_end_though_leadership_goes_to_and_fro(monkeypatch: pytest.Monkey
     monkeypatch.setattr(LeaseExpirer, "__init__", begin_otherwise)
     outcomes = (run_plan(Plan(seed=seed, profile="lease"))[0] for seed in range(100, 130))
     outcome = next(one for one in outcomes if one.verdict != "valid")
-    assert "was still there" in outcome.reason
+    assert "still existed" in outcome.reason
 
 
-def test_what_is_never_answered_though_all_is_healed_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_that_hangs_after_healing_is_invalid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaseService, "revoke", lambda *_: None)
-    outcome, _ = visit("leases", 1.0)
+    outcome, _ = visit("leases", 1.0, seed=4)
     assert (outcome.verdict, outcome.checker) == ("invalid", "leases")
-    assert "nothing comes to an end though all is healed" in outcome.reason
+    assert "no iteration completed after all faults had healed" in outcome.reason
 
 
-def test_all_that_a_transaction_reads_is_of_one_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_api_finds_transaction_reads_at_mixed_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
     read = Transaction._read
 
     async def read_the_newest(transaction: Transaction, start: bytes, end: bytes) -> GetResult:
@@ -240,24 +242,24 @@ def test_all_that_a_transaction_reads_is_of_one_revision(monkeypatch: pytest.Mon
     outcomes = (visit("client-api", seed=seed)[0] for seed in range(3, 13))
     outcome = next(one for one in outcomes if one.verdict != "valid")
     assert outcome.checker == "client-api"
-    assert "in one transaction" in outcome.reason or "read together" in outcome.reason
+    assert "in one transaction" in outcome.reason or "read as a range" in outcome.reason
 
 
-def test_what_a_transaction_writes_of_a_range_was_there_at_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who compares only what is there now does not see that something was deleted."""
+def test_client_api_finds_missed_deletion_in_a_transaction_range(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A commit that compares only the existing keys misses deletions."""
     monkeypatch.setattr(
         Transaction,
         "_unchanged",
         lambda own, span, _: [Compare.mod_revision(span[0], "<", own._revision + 1, span[1])],
     )
     outcomes = (visit("client-api", seed=seed)[0] for seed in range(3, 13))
-    assert any("what a transaction wrote of a range" in one.reason for one in outcomes)
+    assert any("the range that a transaction recorded" in one.reason for one in outcomes)
 
 
 @pytest.mark.parametrize(
     ("owner", "farewell"), [(LockQueue, "_withdraw"), (lease, "_say_goodbye")], ids=["service", "client-api"]
 )
-def test_who_gives_up_waiting_leaves_the_line(
+def test_lock_workload_finds_canceled_waiter_left_in_queue(
     owner: object, farewell: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def keep_lease(*_: object) -> bool:
@@ -265,13 +267,13 @@ def test_who_gives_up_waiting_leaves_the_line(
 
     monkeypatch.setattr(owner, farewell, keep_lease if owner is lease else lambda *_: None)
     outcomes = (visit("lock", seed=seed)[0] for seed in range(3, 13))
-    assert any("behind one who gave up is not let in" in one.reason for one in outcomes)
+    assert any("blocked by an earlier waiter that had canceled" in one.reason for one in outcomes)
 
 
 @pytest.mark.parametrize(
     ("mutation", "symptom"),
     [
-        ("keys-only-lease", "is let into"),
+        ("keys-only-lease", "mutual exclusion violated"),
         ("unwatched-key", "after its eviction"),
         ("unreported-loss", "ended without an error"),
     ],
@@ -287,17 +289,17 @@ def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
     assert outcome.verdict == "valid", outcome.reason
 
 
-def test_roles_of_api_2_allow_what_they_say(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(features_tree, "_USERS", 1.0)
-    assert visit("v2-keys")[0].verdict == "valid"
+def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(features_tree, "_AUTH_FRACTION", 1.0)
+    assert visit("v2-keys", seed=7)[0].verdict == "valid"
     monkeypatch.setattr(auth, "_covers", lambda pattern, key, **_: key.startswith(pattern.rstrip("*")))
-    outcome, _ = visit("v2-keys")
+    outcome, _ = visit("v2-keys", seed=7)
     assert outcome.checker == "v2-keys"
-    assert "whether somebody may" in outcome.reason
+    assert "whether a client may" in outcome.reason
 
 
 @pytest.mark.parametrize("seed", [37, 38])
-def test_who_waits_at_a_member_that_is_behind_is_told_of_what_came_before(seed: int) -> None:
+def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(seed: int) -> None:
     behind = tuple(Fault(at, "no-appends", 300, (f"n{at // 500 % 3 + 1}",)) for at in range(0, 3000, 500))
     outcome, _ = run_plan(
         Plan(
@@ -314,7 +316,7 @@ def test_who_waits_at_a_member_that_is_behind_is_told_of_what_came_before(seed: 
 
 
 @pytest.mark.parametrize(("feature", "seed"), [("lock", 3), ("queues", 7)])
-def test_clocks_that_leap_end_leases_and_accuse_nobody(feature: str, seed: int) -> None:
+def test_clock_jumps_expire_leases_without_false_alarms(feature: str, seed: int) -> None:
     leaps = tuple(Fault(at, "clock-leap", 0, (f"n{at // 500 % 3 + 1}",), 2500) for at in range(0, 4000, 500))
     outcome, _ = run_plan(
         Plan(
@@ -330,28 +332,28 @@ def test_clocks_that_leap_end_leases_and_accuse_nobody(feature: str, seed: int) 
     assert outcome.verdict == "valid", outcome.reason
 
 
-def test_a_client_that_was_killed_begins_anew_as_another_one() -> None:
+def test_killed_client_restarts_as_a_new_process() -> None:
     faults = (Fault(500, "kill", 300, ("c2",)), Fault(500, "pause", 2000, ("c1",)))
     outcome, record = run_plan(
         Plan(seed=4, seconds=3.0, profile="register", features=("lock",), clients=3, schedule=faults)
     )
     assert outcome.verdict == "valid", outcome.reason
     assert outcome.faults_fired == {"kill": 1, "pause": 1}
-    judges = {one.process for one in record.history.operations if one.f == "contests.judged"}
+    judges = {one.process for one in record.history.operations if one.f == "lock.judged"}
     assert judges == {0, 2, 1 + 3}
     silent = [one for one in record.history.operations if one.process == 0 and one.returned]
-    assert not any(1.6e9 < (one.returned or 0) < 3.4e9 for one in silent), "who stands still hears nothing"
+    assert not any(1.6e9 < (one.returned or 0) < 3.4e9 for one in silent), "a paused client receives nothing"
 
 
-def test_a_feature_that_judged_nothing_makes_no_run_valid() -> None:
+def test_feature_without_checks_makes_the_verdict_unknown() -> None:
     _, record = visit("leases", 0.5)
     assert record.verdict.verdict == "valid", record.verdict.reason
     idle = [one for one in record.history.operations if one.f != "leases.judged"]
     assert check_history(msgspec.structs.replace(record.history, operations=tuple(idle))).verdict == "unknown"
 
 
-def test_a_feature_does_nothing_again_whose_outcome_is_unknown() -> None:
-    """Its second try would be refused for what the first has done, and it knows every answer."""
+def test_feature_does_not_retry_indeterminate_calls() -> None:
+    """A retry could be rejected because of the first attempt, which the model would not predict."""
     schedule = (
         Fault(0, "client-retry", 4000),
         *(Fault(at, "stall-after-apply", 300, (f"n{number}",), 400) for at in range(200, 4000, 600)
@@ -364,7 +366,7 @@ def test_a_feature_does_nothing_again_whose_outcome_is_unknown() -> None:
     )  # fmt: skip
     outcome, record = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
-    own = [one for one in record.history.operations if one.f.startswith("api-2.")]
+    own = [one for one in record.history.operations if one.f.startswith("v2-keys.")]
     assert any(one.outcome == "info" for one in own)
     asked = [(one.f, one.key, one.value) for one in own if one.outcome == "info"]
     assert len(asked) == len(set(asked))

@@ -1,4 +1,4 @@
-"""What the campaigns' client makes of the JSON gateway's answers."""
+"""The workload's JSON gateway client."""
 
 import pytest
 
@@ -12,8 +12,8 @@ from ..net.test_membership import in_cluster
 
 
 @pytest.mark.parametrize(("gateway", "code"), [(True, Status.NOT_FOUND), (False, Status.UNIMPLEMENTED)])
-def test_a_lease_that_is_not_there_is_told_from_a_gateway_that_is_not(gateway: bool, code: Status) -> None:
-    """Both are HTTP's 404."""
+def test_missing_lease_is_distinguished_from_missing_gateway(gateway: bool, code: Status) -> None:
+    """Both are HTTP 404."""
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with GatewayClient(cluster.client("c1", cluster.endpoints)) as client:
@@ -24,7 +24,7 @@ def test_a_lease_that_is_not_there_is_told_from_a_gateway_that_is_not(gateway: b
     in_cluster(test, size=1, enable_grpc_gateway=gateway)
 
 
-def test_watch_through_the_gateway_delivers_events_and_checks_the_revision() -> None:
+def test_gateway_watch_delivers_events_and_checks_the_revision() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with GatewayClient(cluster.client("c1", cluster.endpoints)) as client:
             revision = (await client.put(b"k", b"v")).header.revision

@@ -1,4 +1,4 @@
-"""Histories survive the way to disk and back, and readers name the line they cannot read."""
+"""Histories round-trip through their file formats, and readers name the line that they cannot read."""
 
 import pytest
 from msgspec.structs import replace
@@ -17,19 +17,19 @@ from tercet.jepsen_like.history.readers import detect, read_history
 from tercet.jepsen_like.history.synthetic import etcd_history
 
 
-def test_a_history_survives_the_way_to_disk_and_back() -> None:
+def test_history_round_trips_through_cbor() -> None:
     watch = Watch(1, "a", 5, batches=(WatchBatch(9, 3, (WatchEvent("put", Kv("a", "1", 2, 3, 2)),)),))
     plain = etcd_history(200, seed=4, lost=0.1)
     history = History(plain.operations, (watch,), plain.header)
     assert read_history(encode(history)) == history
-    with pytest.raises(ValueError, match="cut off: it ends before item 102 does"):
+    with pytest.raises(ValueError, match="truncated in item 102"):
         read_history(encode(History(plain.operations[:100], (), plain.header))[:-1])
     with pytest.raises(ValueError, match="item 2: need a return time"):
         wrong = replace(plain.operations[0], returned=None, outcome="ok")
         read_history(encode(History((wrong,))))
 
 
-def test_a_history_may_be_json_lines() -> None:
+def test_history_is_read_from_json_lines() -> None:
     line = b'{"type":"op","process":1,"f":"get","key":"a","invoke":5,"returned":7,"outcome":"ok"}'
     history = read_history(b'{"type":"history","model":"kv"}\n\n' + line)
     assert (history.header.model, history.operations[0].returned) == ("kv", 7)
@@ -48,12 +48,12 @@ def test_a_history_may_be_json_lines() -> None:
         (b"{", "line 2"),
     ],
 )
-def test_a_wrong_line_is_named(line: bytes, complaint: str) -> None:
+def test_invalid_line_is_named_in_the_error(line: bytes, complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         decode_lines(b'{"type":"history"}\n' + line + b"\n")
 
 
-def test_a_jepsen_log_reads_as_a_cas_register() -> None:
+def test_jepsen_log_is_read_as_a_cas_register() -> None:
     log = (
         "INFO  jepsen.util - 0\t:invoke\t:write\t3\n"
         "INFO  jepsen.core - something else\n"
@@ -71,7 +71,7 @@ def test_a_jepsen_log_reads_as_a_cas_register() -> None:
     assert (read.outcome, read.returned) == ("info", None)
 
 
-def test_edn_maps_read_as_a_key_value_store() -> None:
+def test_edn_maps_are_read_as_a_key_value_store() -> None:
     text = (
         '{:process 0, :type :invoke, :f :put, :key "a", :value "x \\"y\\""}\n'
         '{:process 0, :type :ok, :f :put, :key "a", :value "x \\"y\\""}\n'
@@ -94,12 +94,12 @@ def test_edn_maps_read_as_a_key_value_store() -> None:
         b"{:process 0}",
     ],
 )
-def test_what_is_no_history_is_refused(text: bytes) -> None:
+def test_input_that_is_not_a_history_is_rejected(text: bytes) -> None:
     with pytest.raises(ValueError):
         read_history(text)
 
 
-def test_the_format_is_found_by_the_first_line() -> None:
+def test_format_is_detected_from_the_first_line() -> None:
     assert detect(b"\n\nINFO  jepsen.util - 0") == "jepsen"
     assert detect(b'{:process 0, :type :ok, :f :get, :key "1"}') == "edn"
     assert detect(b'{"type":"history"}') == "tercet"

@@ -1,4 +1,4 @@
-"""Histories that others recorded get the verdicts that are known for them."""
+"""Histories recorded by other projects get their known verdicts."""
 
 import json
 from pathlib import Path
@@ -24,7 +24,7 @@ def test_every_recorded_history_has_a_verdict() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(VERDICTS))
-def test_a_recorded_history_gets_its_known_verdict(name: str) -> None:
+def test_recorded_history_gets_its_known_verdict(name: str) -> None:
     history = read_history((FOLDER / name).read_bytes())
     found = check_history(history)
     assert found.verdict == WORDS[VERDICTS[name]]
@@ -36,12 +36,12 @@ def test_a_recorded_history_gets_its_known_verdict(name: str) -> None:
     assert check_linearizable(found.core, model).verdict == "invalid", "the core must be invalid by itself"
 
 
-def test_the_recorded_histories_cost_few_steps() -> None:
+def test_recorded_histories_need_few_steps() -> None:
     steps = sum(check_history(read_history((FOLDER / n).read_bytes()), core=False).steps for n in VERDICTS)
-    assert steps < 60_000  # at about half a microsecond
+    assert steps < 60_000  # about 0.5 µs per step
 
 
-def test_the_command_ends_with_the_worst_verdict() -> None:
+def test_check_exits_with_the_worst_verdict() -> None:
     def code(*names: str) -> int:
         return CliRunner().invoke(check, [str(FOLDER / name) for name in names]).exit_code
 
@@ -51,13 +51,13 @@ def test_the_command_ends_with_the_worst_verdict() -> None:
     assert code("kv/no-such-file.txt") == 2
 
 
-def test_the_command_draws_the_failing_core() -> None:
+def test_check_draws_the_failing_core() -> None:
     result = CliRunner().invoke(check, [str(FOLDER / "kv/c01-bad.txt")])
     assert "smallest failing core, 3 operations" in result.output
     assert "append 7 'x 0 3 y'" in result.output
 
 
-def test_the_command_prints_one_object_a_line() -> None:
+def test_check_json_prints_one_object_per_line() -> None:
     result = CliRunner().invoke(check, ["--json", str(FOLDER / "kv")])
     rows = [json.loads(line) for line in result.output.splitlines()]
     assert [row["verdict"]["verdict"] for row in rows] == ["invalid", "valid", "invalid", "valid"]

@@ -1,4 +1,4 @@
-"""What becomes of calls without a known outcome."""
+"""The recorder's handling of indeterminate calls."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tercet.jepsen_like.workloads.recorder import REPEATS_MAX, Recorder
 
 
 @pytest.mark.parametrize(("insists", "calls"), [(False, 1), (True, REPEATS_MAX)])
-async def test_who_insists_asks_again_a_few_times_and_each_time_counts(insists: bool, calls: int) -> None:
+async def test_retrying_client_records_each_attempt(insists: bool, calls: int) -> None:
     recorder = Recorder(Header(model="etcd", seed=0))
     recorder.tries_again = lambda: insists
 
     async def lost() -> None:
-        raise OutcomeUnknown("nobody knows")
+        raise OutcomeUnknown("outcome unknown")
 
     asked = Operation(0, "put", 0, key="k", value="v")
     assert await recorder.call(asked, lost, itertools.count(1).__next__) is None
@@ -26,8 +26,8 @@ async def test_who_insists_asks_again_a_few_times_and_each_time_counts(insists: 
     assert REPEATS_MAX > 1
 
 
-async def test_a_call_that_its_client_did_not_outlive_says_so() -> None:
-    """It is no note of what may happen by itself, which has no error."""
+async def test_call_of_a_killed_client_has_an_error_text() -> None:
+    """The error text distinguishes it from a recorded possible expiry, which has none."""
     recorder = Recorder(Header(model="etcd", seed=0))
 
     async def forever() -> None:
@@ -36,4 +36,4 @@ async def test_a_call_that_its_client_did_not_outlive_says_so() -> None:
     with trio.move_on_after(0):
         await recorder.call(Operation(0, "revoke", 0, lease=7), forever, itertools.count(1).__next__)
     (revoke,) = recorder.history().operations
-    assert (revoke.outcome, revoke.error) == ("info", "nobody heard the answer")
+    assert (revoke.outcome, revoke.error) == ("info", "no response received")

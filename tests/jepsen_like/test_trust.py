@@ -64,7 +64,7 @@ def test_suggested_options_run_the_plan() -> None:
     ({"against": COMMAND, "nodes": 10}, "need 1 to 9 nodes"),
     ({"schedule": [{"at": 0, "kind": "other"}]}, "other"),
     ({"mutation": "os.other"}, "os.other"),
-    ({"endpoints": ["http://127.0.0.1:1"], "features": ["heavy-writes"]}, "not with --endpoints"),
+    ({"endpoints": ["http://127.0.0.1:1"], "features": ["heavy-writes"]}, "cannot be combined"),
 ])  # fmt: skip
 def test_trust_does_not_extend_to_other_fields(fields: dict[str, Any], named: str) -> None:
     result = invoke("replay", "run", "--trust", COMMAND, "--trust", "http://127.0.0.1:1", **fields)

@@ -1,4 +1,6 @@
-"""The search agrees with trying every order, stops at its limits, and its cores are invalid by themselves."""
+"""The search agrees with brute force, stops at its limits, and returns cores that are invalid on their
+own.
+"""
 
 import random
 from itertools import permutations
@@ -15,7 +17,7 @@ from tercet.jepsen_like.history.format import Operation
 
 
 def explained(order: tuple[Operation, ...], model: Model) -> bool:
-    """Whether a sequence respects real time and every answer."""
+    """Return whether an order respects real time and explains every result."""
     for place, operation in enumerate(order):
         if any(
             later.returned is not None and later.returned < operation.invoke for later in order[place + 1 :]
@@ -30,7 +32,7 @@ def explained(order: tuple[Operation, ...], model: Model) -> bool:
 
 
 def by_brute_force(operations: list[Operation], model: Model) -> bool:
-    """Try every order of what was answered with every choice of what was not."""
+    """Try every order of the ok operations with every subset of the indeterminate ones."""
     known = [o for o in operations if o.outcome == "ok"]
     unknown = [o for o in operations if o.outcome == "info"]
     for chosen in range(1 << len(unknown)):
@@ -42,7 +44,7 @@ def by_brute_force(operations: list[Operation], model: Model) -> bool:
 
 @st.composite
 def histories(draw: st.DrawFn, kinds: tuple[str, ...]) -> list[Operation]:
-    """Up to six overlapping operations whose answers are anything."""
+    """Generate up to 6 overlapping operations with arbitrary results."""
     count = draw(st.integers(1, 6))
     times = draw(st.permutations(range(2 * count)))
     operations = []
@@ -76,7 +78,7 @@ def agree(operations: list[Operation], model: Model) -> None:
     assert found.verdict == ("valid" if expected else "invalid")
     if expected:
         assert explained(tuple(operations[place] for place in found.order), model), (
-            "the witness must explain all"
+            "the witness must be a valid linearization"
         )
         assert {p for p, o in enumerate(operations) if o.outcome == "ok"} <= set(found.order)
     else:
@@ -104,7 +106,7 @@ def test_key_value_stores_agree_with_brute_force(operations: list[Operation]) ->
 
 @given(histories(("read", "write", "cas")))
 @settings(max_examples=100, deadline=None)
-def test_the_frontier_is_the_first_return_that_cannot_be_explained(operations: list[Operation]) -> None:
+def test_frontier_is_the_first_return_that_cannot_be_linearized(operations: list[Operation]) -> None:
     found = search(operations, MODELS["cas-register"])
     if found.frontier is None:
         return
@@ -121,7 +123,7 @@ def test_the_frontier_is_the_first_return_that_cannot_be_explained(operations: l
 
 
 def long_history(count: int, seed: int, *, lost: float = 0.0) -> list[Operation]:
-    """A valid history of one register with about five operations open at a time."""
+    """Return a valid history of one register with about 5 concurrent operations."""
     draw = random.Random(seed)
     state: int | None = None
     operations = []
@@ -140,13 +142,13 @@ def long_history(count: int, seed: int, *, lost: float = 0.0) -> list[Operation]
     return operations
 
 
-def test_a_long_valid_history_needs_few_steps() -> None:
+def test_long_valid_history_needs_few_steps() -> None:
     found = check_linearizable(long_history(5000, 1), MODELS["register"])
     assert found.verdict == "valid"
     assert found.steps < 500_000
 
 
-def test_the_limit_of_steps_is_honoured() -> None:
+def test_search_stops_at_the_step_limit() -> None:
     operations = [Operation(n, "write", n, 1000 + n, "ok", value=n) for n in range(40)]
     operations += [Operation(99, "read", 2000, 2001, "ok", result=-1)]
     found = check_linearizable(operations, MODELS["register"], Limits(steps=10_000), core=False)
@@ -155,7 +157,7 @@ def test_the_limit_of_steps_is_honoured() -> None:
     assert 10_000 < found.steps < 12_000
 
 
-def test_the_limit_of_states_is_honoured() -> None:
+def test_search_stops_at_the_state_limit() -> None:
     operations = [Operation(n, "write", n, 1000 + n, "ok", value=n) for n in range(40)]
     operations += [Operation(99, "read", 2000, 2001, "ok", result=-1)]
     found = check_linearizable(operations, MODELS["register"], Limits(states=2_000), core=False)
@@ -163,7 +165,7 @@ def test_the_limit_of_states_is_honoured() -> None:
     assert 2_000 < found.states < 3_000
 
 
-def test_the_limit_of_time_is_honoured_with_the_clock_that_was_given() -> None:
+def test_search_stops_at_the_time_limit_of_the_given_clock() -> None:
     now = iter(range(1_000_000))
     limits = Limits(seconds=20, clock=lambda: float(next(now)))
     operations = [Operation(n, "write", n, 1000 + n, "ok", value=n) for n in range(40)]
@@ -173,7 +175,7 @@ def test_the_limit_of_time_is_honoured_with_the_clock_that_was_given() -> None:
     assert "20" in found.reason and "seconds" in found.reason
 
 
-def test_a_core_tells_the_story_and_nothing_else() -> None:
+def test_core_contains_only_the_conflicting_operations() -> None:
     operations = long_history(400, 3)
     stale = Operation(999, "read", 10**9, 10**9 + 1, "ok", result=operations[0].value or 0)
     found = check_linearizable([*operations, stale], MODELS["register"])
@@ -183,6 +185,6 @@ def test_a_core_tells_the_story_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(MODELS))
-def test_an_unknown_operation_is_refused(name: str) -> None:
+def test_unknown_operation_is_rejected(name: str) -> None:
     with pytest.raises(ValueError):
         check_linearizable([Operation(1, "dance", 1, 2, "ok")], MODELS[name])

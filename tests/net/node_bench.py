@@ -1,4 +1,4 @@
-"""A node alone in a simulated world: its disk, its peers and its clock are in the test's hands."""
+"""Test harness for a single node in a simulated world, with a fake disk, peers and clock."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tercet.sim.contract_runner import run_in_world
 
 __all__ = ["TIMEOUT", "Bench", "HeldStorage", "on_bench", "put"]
 
-TIMEOUT = 7.0  # seconds, of requests
+TIMEOUT = 7.0  # request timeout in seconds
 
 
 class HeldStorage:
-    """A log whose fsyncs return when the test opens ``gate``."""
+    """A fake WAL whose appends block until the test sets ``gate``."""
 
     def __init__(self) -> None:
         self.written: list[tuple[HardState | None, tuple[Entry, ...]]] = []
@@ -50,12 +50,12 @@ class HeldStorage:
 
 
 class Sent:
-    """Peers that only note what is sent to them."""
+    """A fake outbox that records the messages sent to peers."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
-        self.cut = False  # nothing leaves, and the node is told so
-        self.since: dict[int, float | None] = {}  # by member; who is not here has been connected for ever
+        self.cut = False  # if set, sends fail and the node is notified
+        self.since: dict[int, float | None] = {}  # connection time by member; default: always
 
     def send(self, messages: list[Message]) -> list[Message]:
         if self.cut:
@@ -76,7 +76,7 @@ class Sent:
 
 
 class Steps:
-    """A probe that keeps the events the core was stepped with, and what was counted and said."""
+    """A probe that records the core's events, the metrics and the log messages."""
 
     def __init__(self) -> None:
         self.events: list[Any] = []
@@ -93,11 +93,11 @@ class Steps:
         self.said.append(message)
 
     def point(self, name: str) -> None:
-        """Nothing crashes here."""
+        """Ignore failpoints."""
 
 
 class Jumping:
-    """A clock that the test can set ahead, as a pause of the process does."""
+    """A clock that the test can advance to simulate a process pause."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
@@ -109,7 +109,7 @@ class Jumping:
 
 
 class Bench:
-    """One node with its surroundings."""
+    """One node with its fake environment."""
 
     def __init__(
         self, world: World, members: int = 1, *, max_request_bytes: int = 1000, lease: int = 0
@@ -139,11 +139,11 @@ class Bench:
         self.node.propose(Command.PUT, put(key, value), self.outcomes.append)
 
     async def settle(self) -> None:
-        """Let everything that can happen now happen."""
+        """Run all tasks that are ready."""
         await self.world.clock.sleep(0.001)
 
     async def lead(self) -> None:
-        """Make this member of three the leader of term 1, with its first entry committed."""
+        """Make this node the leader of a 3-member cluster in term 1, with its first entry committed."""
         while not self.sent.take(VoteRequest):
             await self.world.clock.sleep(0.1)
         for pre_vote in (True, False):
@@ -165,7 +165,7 @@ def put(key: bytes, value: bytes = b"v") -> bytes:
 
 
 def on_bench(test: Callable[[Bench], Awaitable[None]], members: int = 1, **options: int) -> None:
-    """Run a test beside a running node in simulated time."""
+    """Run a test against a running node in simulated time."""
 
     async def main(world: World) -> None:
         bench = Bench(world, members, **options)

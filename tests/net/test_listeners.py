@@ -1,4 +1,4 @@
-"""What a member says when one of its addresses cannot be had."""
+"""Tests of the advice that a member gives when it cannot bind an address."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tercet.net.tls.settings import TlsSettings
 
 
 def advice(problem: type[Exception], **config: object) -> list[str]:
-    """The notes of the error that this configuration ends in."""
+    """Return the notes of the error that binding this configuration raises."""
 
     async def bind() -> None:
         listeners = Listeners(real_world("n1"))
@@ -32,7 +32,7 @@ def advice(problem: type[Exception], **config: object) -> list[str]:
     return caught.value.__notes__
 
 
-#: Listens, tells its port and waits; its name is cut in the middle of a letter, as Linux cuts long ones.
+#: Listens, prints its port and waits. Its name is cut inside a UTF-8 character, as Linux does to long names.
 HOLDER = """
 import pathlib, socket, sys
 pathlib.Path("/proc/self/comm").write_bytes("a\u043f\u0440\u043e\u0433\u0440\u0430\u043c\u043c".encode()[:14])
@@ -40,11 +40,11 @@ with socket.create_server(("127.0.0.1", 0)) as taken:
     print(taken.getsockname()[1], flush=True)
     sys.stdin.read()
 """
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="nobody else says who has a port")
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports who holds a port")
 
 
 @on_linux
-def test_who_holds_a_port_is_named_and_the_flag_that_wants_it() -> None:
+def test_port_in_use_error_names_process_and_flag() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as other:
@@ -53,28 +53,28 @@ def test_who_holds_a_port_is_named_and_the_flag_that_wants_it() -> None:
         who, flag = advice(OSError, listen_peer_urls=(url,))
         other.stdin.close()
     assert who.startswith(f"Process {other.pid} (a\u043f")
-    assert flag == f"The address is that of --listen-peer-urls={url}"
+    assert flag == f"The address comes from --listen-peer-urls={url}"
 
 
 @on_linux
-def test_a_member_that_wants_a_port_twice_is_not_told_to_stop_itself() -> None:
+def test_port_held_by_own_process_gets_specific_advice() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         who, _ = advice(OSError, listen_peer_urls=(f"http://127.0.0.1:{taken.getsockname()[1]}",))
-    assert who == "This program itself listens there already: each of its addresses needs its own port."
+    assert who == "This process is already listening on this address: each listener needs a different port."
 
 
-def test_nobody_holds_a_port_on_which_nobody_listens() -> None:
+def test_bound_port_without_listener_has_no_holder() -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         assert holder(bound.getsockname()[1]) == ""
 
 
-def test_an_address_that_is_not_of_this_machine() -> None:
+def test_non_local_address_error_names_flag() -> None:
     what, flag = advice(OSError, listen_metrics_urls=("http://192.0.2.1:0",))  # reserved for documentation
     assert "does not have that address" in what and "--listen-metrics-urls" in flag
 
 
-def test_certificates_that_cannot_be_used_are_named(tmp_path: Path) -> None:
+def test_invalid_certificate_error_names_files_and_flag(tmp_path: Path) -> None:
     (tmp_path / "a.crt").touch()
     files = TlsSettings(cert_file=f"{tmp_path}/a.crt", key_file=f"{tmp_path}/a.crt")
     what, flag = advice(ValueError, listen_client_urls=("https://127.0.0.1:0",), client_tls=files)

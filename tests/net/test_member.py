@@ -1,4 +1,4 @@
-"""Whole members, unmodified, in simulated worlds; and their refusals to start on the real machine."""
+"""Tests of complete members in simulated clusters, and of startup errors on the real host."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tercet.net.startup.url_compare import UnknownHost, same_urls
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-PATIENCE = 60.0  # seconds, for what would hang
+PATIENCE = 60.0  # seconds; guards against hangs
 Test = Callable[[SimWorld, Cluster], Awaitable[None]]
 
 
 def in_cluster(test: Test, size: int = 3, seed: int = 1) -> SimWorld:
-    """Run a test as the omniscient observer of a started cluster."""
+    """Run a test against a started simulated cluster."""
     sim = SimWorld(seed, ())
     cluster = Cluster(sim, size)
 
@@ -43,16 +43,16 @@ def in_cluster(test: Test, size: int = 3, seed: int = 1) -> SimWorld:
 
 
 async def leader_of(sim: SimWorld, cluster: Cluster, among: tuple[str, ...] = ()) -> str:
-    """Wait, at most ten virtual seconds, for a leader that has heard from a majority."""
+    """Wait up to 10 s of virtual time for a leader with a quorum."""
     for _ in range(200):
         name = cluster.leader()
         if name is not None and (not among or name in among):
             return name
         await sim.sleep(0.05)
-    raise AssertionError("no leader within ten seconds")
+    raise AssertionError("no leader within 10 s")
 
 
-def test_three_members_elect_a_leader_and_serve_on_every_member() -> None:
+def test_three_members_elect_leader_and_all_serve_requests() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         for number, endpoint in enumerate(cluster.endpoints):
             async with cluster.client(f"c{number}", (endpoint,)) as client:
@@ -68,7 +68,7 @@ def test_three_members_elect_a_leader_and_serve_on_every_member() -> None:
 
 
 async def write(client: RpcClient, count: int, acknowledged: list[bytes]) -> None:
-    """Put distinct keys, noting those that were acknowledged; some meet a member that is silent."""
+    """Put distinct keys and record the acknowledged ones; some puts may time out."""
     for number in range(count):
         key = b"key-%04d" % number
         try:
@@ -78,7 +78,7 @@ async def write(client: RpcClient, count: int, acknowledged: list[bytes]) -> Non
         acknowledged.append(key)
 
 
-def test_no_acknowledged_write_is_lost_when_the_leader_loses_power_and_it_catches_up_afterwards() -> None:
+def test_leader_power_loss_keeps_acknowledged_writes_and_catches_up() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         acknowledged: list[bytes] = []
         victim = await leader_of(sim, cluster)
@@ -90,7 +90,7 @@ def test_no_acknowledged_write_is_lost_when_the_leader_loses_power_and_it_catche
             await leader_of(sim, cluster, others)
             crashed_at = len(acknowledged)
             await sim.sleep(3.0)
-            assert len(acknowledged) > crashed_at, "the others must go on without the victim"
+            assert len(acknowledged) > crashed_at, "the remaining members must make progress"
             sim.restart(victim)
         async with cluster.client("c2", (f"http://{victim}:2379",)) as client:
             found = await client.get(b"key-", range_end=b"key.")
@@ -101,7 +101,7 @@ def test_no_acknowledged_write_is_lost_when_the_leader_loses_power_and_it_catche
     in_cluster(test)
 
 
-def test_what_a_follower_is_asked_between_two_leaders_waits_for_the_new_one() -> None:
+def test_follower_holds_request_until_new_leader_is_elected() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         old = await leader_of(sim, cluster)
         follower = next(name for name in cluster.names if name != old)
@@ -118,7 +118,7 @@ def test_what_a_follower_is_asked_between_two_leaders_waits_for_the_new_one() ->
     in_cluster(test)
 
 
-def test_a_leader_cut_off_from_the_others_neither_acknowledges_writes_nor_serves_linearizable_reads() -> None:
+def test_partitioned_leader_serves_no_writes_or_linearizable_reads() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         alone = await leader_of(sim, cluster)
         others = tuple(name for name in cluster.names if name != alone)
@@ -145,7 +145,7 @@ def test_a_leader_cut_off_from_the_others_neither_acknowledges_writes_nor_serves
     in_cluster(test)
 
 
-def test_a_member_keeps_its_data_over_restarts_and_never_numbers_proposals_twice() -> None:
+def test_restart_keeps_data_and_increments_incarnation() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         for number in range(3):
             async with cluster.client(f"c{number}") as client:
@@ -160,14 +160,14 @@ def test_a_member_keeps_its_data_over_restarts_and_never_numbers_proposals_twice
     in_cluster(test, size=1)
 
 
-def test_a_run_is_a_function_of_its_seed() -> None:
+def test_simulation_is_deterministic_for_a_seed() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:
             for number in range(20):
                 await client.put(b"key", b"%d" % number)
             sim.crash(await leader_of(sim, cluster))
             await sim.sleep(2.0)
-            with suppress(RequestTimedOut):  # its own member may be the one that lost its power
+            with suppress(RequestTimedOut):  # the client may be connected to the crashed member
                 await client.get(b"key")
             await client.get(b"key")
 
@@ -175,8 +175,8 @@ def test_a_run_is_a_function_of_its_seed() -> None:
     assert digests[0] == digests[1] != digests[2]
 
 
-def test_a_member_that_lost_its_data_may_not_come_back_under_its_old_id() -> None:
-    """It has forgotten what it acknowledged: a majority with it could lose an acknowledged write."""
+def test_member_with_wiped_data_cannot_rejoin_under_old_id() -> None:
+    """It forgot what it acknowledged, so a quorum that includes it could lose a write."""
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:
@@ -199,7 +199,7 @@ def test_a_member_that_lost_its_data_may_not_come_back_under_its_old_id() -> Non
     in_cluster(test, seed=7)
 
 
-def test_all_members_of_a_new_cluster_may_start_without_data() -> None:
+def test_new_cluster_bootstraps_with_all_disks_empty() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         for name in cluster.names:
             sim.kill(name)
@@ -213,7 +213,7 @@ def test_all_members_of_a_new_cluster_may_start_without_data() -> None:
 
 
 def config(folder: Path, **changes: Any) -> MemberConfig:
-    """One member alone on free ports of this machine."""
+    """Return the configuration of a single member on free local ports."""
     return replace(
         MemberConfig(
             name="one",
@@ -227,7 +227,7 @@ def config(folder: Path, **changes: Any) -> MemberConfig:
 
 
 async def start_and_stop(settings: MemberConfig) -> list[str]:
-    """Run a real member until it has started; its log lines."""
+    """Run a real member until it is ready and return its log lines."""
     lines: list[str] = []
     world = real_world("one", seed=1, log_level="debug", write_log=lines.append)
     async with trio.open_nursery() as nursery:
@@ -247,13 +247,13 @@ def error_of(group: BaseExceptionGroup[BaseException]) -> BaseException:
 
 
 async def refusal(settings: MemberConfig) -> BaseException:
-    """Why a member does not start."""
+    """Return the error that keeps a member from starting."""
     with pytest.raises(BaseExceptionGroup) as caught:
         await start_and_stop(settings)
     return error_of(caught.value)
 
 
-async def test_a_member_says_what_test_frameworks_wait_for_and_stops_without_errors(tmp_path: Path) -> None:
+async def test_member_logs_readiness_lines_and_stops_cleanly(tmp_path: Path) -> None:
     lines = "\n".join(await start_and_stop(config(tmp_path)))
     for text in ("ready to serve client requests", "published", "closed etcd server"):
         assert text in lines
@@ -261,14 +261,14 @@ async def test_a_member_says_what_test_frameworks_wait_for_and_stops_without_err
 
 
 def stop_at(moment: int, seen: list[str], scope: trio.CancelScope, line: str) -> None:
-    """Cancel when the log has that many lines."""
+    """Cancel the scope once ``moment`` lines have been logged."""
     seen.append(line)
     if len(seen) == moment:
         scope.cancel()
 
 
-async def test_a_member_that_is_stopped_in_the_middle_of_its_start_ends(tmp_path: Path) -> None:
-    """At each of the moments at which it logs something, until one start comes through."""
+async def test_member_cancelled_during_startup_exits(tmp_path: Path) -> None:
+    """Cancel at each log line in turn until a startup completes."""
     moments = 0
     started = False
     while not started:
@@ -285,7 +285,7 @@ async def test_a_member_that_is_stopped_in_the_middle_of_its_start_ends(tmp_path
     assert moments > 2
 
 
-async def test_a_member_writes_a_trace_that_the_core_repeats(tmp_path: Path) -> None:
+async def test_member_trace_replays_through_core(tmp_path: Path) -> None:
     path = tmp_path / "one.trace"
     await start_and_stop(config(tmp_path / "data", trace_file=str(path)))
     trace = read_trace(path.read_bytes())
@@ -294,7 +294,7 @@ async def test_a_member_writes_a_trace_that_the_core_repeats(tmp_path: Path) -> 
     assert result.steps > 3
 
 
-async def test_an_occupied_port_is_told_before_anything_is_written(tmp_path: Path) -> None:
+async def test_port_in_use_fails_before_anything_is_written(tmp_path: Path) -> None:
     world = real_world("other", seed=1)
     listener = await world.net.listen("127.0.0.1", 0)
     url = f"http://{listener.address}"
@@ -304,7 +304,7 @@ async def test_an_occupied_port_is_told_before_anything_is_written(tmp_path: Pat
     assert not (tmp_path / "data").exists()
 
 
-async def test_a_restart_goes_by_its_own_log_and_not_by_the_flags_about_the_beginning(
+async def test_restart_uses_wal_and_ignores_bootstrap_flags(
     tmp_path: Path,
 ) -> None:
     await start_and_stop(config(tmp_path))
@@ -315,14 +315,14 @@ async def test_a_restart_goes_by_its_own_log_and_not_by_the_flags_about_the_begi
     assert any('"fresh":false' in line for line in await start_and_stop(joins))
 
 
-async def test_a_restart_need_not_name_the_token_again(tmp_path: Path) -> None:
-    """Nor any other flag about the beginning, as with etcd."""
+async def test_restart_does_not_require_cluster_token(tmp_path: Path) -> None:
+    """As in etcd, no bootstrap flag is needed after the first start."""
     await start_and_stop(config(tmp_path, initial_cluster_token="mine"))
     assert any('"fresh":false' in line for line in await start_and_stop(config(tmp_path)))
 
 
-async def test_a_moved_member_restarts_with_the_old_initial_cluster(tmp_path: Path) -> None:
-    """As etcd's flags stand in most units: nobody rewrites them after ``member update``."""
+async def test_moved_member_restarts_with_stale_initial_cluster(tmp_path: Path) -> None:
+    """Operators rarely update the flags in their service units after ``member update``."""
     await start_and_stop(config(tmp_path))
     for flags in (["--initial-cluster=one=http://127.0.0.1:2380"], ["--initial-cluster=nonsense"]):
         parsed = parse(["--name=one", "--initial-advertise-peer-urls=http://127.0.0.1:1", *flags], {}).config
@@ -334,8 +334,8 @@ async def test_a_moved_member_restarts_with_the_old_initial_cluster(tmp_path: Pa
         assert any('"fresh":false' in line for line in await start_and_stop(again))
 
 
-def test_peer_urls_are_compared_as_addresses() -> None:
-    """By name in one flag, by number in the other; the id comes from what the first members know."""
+def test_peer_urls_are_compared_by_resolved_address() -> None:
+    """One flag may use a host name and the other an IP address."""
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         world = sim.world_for("n1")
@@ -344,13 +344,13 @@ def test_peer_urls_are_compared_as_addresses() -> None:
         assert not await same_urls(world, ("http://n1:2380",), (f"http://{address}:2381",))
         assert not await same_urls(world, ("http://n1:2380",), (f"https://{address}:2380",))
         assert not await same_urls(world, ("http://localhost:2380",), ("http://127.0.0.1:2380",))
-        with pytest.raises(UnknownHost, match="the host nobody of a peer URL has no address"):
+        with pytest.raises(UnknownHost, match="cannot resolve the peer host nobody"):
             await same_urls(world, ("http://nobody:2380",), ("http://n1:2380",))
 
     in_cluster(test, size=1)
 
 
-async def test_who_advertises_another_address_than_the_first_members_know_is_refused(tmp_path: Path) -> None:
+async def test_advertised_url_missing_from_initial_cluster_is_rejected(tmp_path: Path) -> None:
     error = await refusal(config(tmp_path, initial_cluster={"one": ("http://127.0.0.1:1",)}))
     assert str(error) == (
         "--initial-cluster has one=http://127.0.0.1:1 but missing from"
@@ -358,25 +358,25 @@ async def test_who_advertises_another_address_than_the_first_members_know_is_ref
     )
 
 
-async def test_data_of_a_cluster_with_another_token_begins_no_new_cluster(tmp_path: Path) -> None:
+async def test_data_with_different_cluster_token_is_rejected(tmp_path: Path) -> None:
     await start_and_stop(config(tmp_path))
     error = await refusal(config(tmp_path, initial_cluster_token="another"))
     assert isinstance(error, BootstrapError) and 'its token is "etcd-cluster"' in str(error)
 
 
-async def test_a_member_that_is_not_in_the_initial_cluster_is_refused(tmp_path: Path) -> None:
+async def test_member_missing_from_initial_cluster_is_rejected(tmp_path: Path) -> None:
     others = {"two": ("http://127.0.0.1:1",)}
     error = await refusal(config(tmp_path, initial_cluster=others))
     assert isinstance(error, ValueError) and 'local name "one"' in str(error)
 
 
-async def test_who_begins_is_told_what_is_wrong_with_the_flags_about_the_beginning(tmp_path: Path) -> None:
+async def test_bootstrap_raises_deferred_initial_cluster_error(tmp_path: Path) -> None:
     problem = parse(["--name=one", "--initial-cluster=nonsense"], {}).config.initial_cluster_problem
     error = await refusal(config(tmp_path, initial_cluster_problem=problem))
     assert isinstance(error, ValueError) and str(error) == problem != ""
 
 
-async def test_a_damaged_count_of_starts_is_corruption(tmp_path: Path) -> None:
+async def test_invalid_incarnation_file_raises_corruption(tmp_path: Path) -> None:
     await start_and_stop(config(tmp_path))
     (tmp_path / "member" / "incarnation").write_bytes(b"\0\0\0")
     assert isinstance(await refusal(config(tmp_path)), Corruption)

@@ -1,4 +1,4 @@
-"""Members that come and go, leaders that move, followers that need a snapshot: whole simulated clusters."""
+"""Tests of membership changes, leadership transfer and snapshot transfer in simulated clusters."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def leader_of(sim: SimWorld, cluster: Cluster, other_than: str = "") -> st
             assert name is not None
             return name
         await sim.sleep(0.05)
-    raise AssertionError("no leader within twenty seconds")
+    raise AssertionError("no leader within 20 s")
 
 
 def url(name: str) -> str:
@@ -59,7 +59,7 @@ def urls(names: Sequence[str]) -> tuple[str, ...]:
 
 
 async def ids(client: RpcClient) -> dict[str, int]:
-    """Member ids by the host in their peer URLs, so that those that have not started are found, too."""
+    """Return member IDs by peer URL host, which also covers unstarted members."""
     return {member.peer_urls[0].split("/")[2].split(":")[0]: member.id for member in await client.members()}
 
 
@@ -86,7 +86,7 @@ async def move_leader(sim: SimWorld, cluster: Cluster, name: str) -> None:
 
 
 async def agree(sim: SimWorld, cluster: Cluster, names: Sequence[str]) -> None:
-    """Wait until these members answer alike for themselves: revision, and hash of the keys' history."""
+    """Wait until the members report the same revision and KV hash."""
     answers: list[tuple[int, int]] = []
     for _ in range(200):
         answers = []
@@ -106,7 +106,7 @@ async def agree(sim: SimWorld, cluster: Cluster, names: Sequence[str]) -> None:
 
 
 async def write(client: RpcClient, done: list[int], count: int = 10_000, pause: float = 0.0) -> None:
-    """Put a counter under distinct keys until cancelled; ``done`` gets those that were acknowledged."""
+    """Put distinct keys and append the acknowledged numbers to ``done``."""
     for number in range(count):
         await client.world.clock.sleep(pause)
         try:
@@ -128,7 +128,7 @@ def cut(sim: SimWorld, one: str, others: Sequence[str], amount: int = 1) -> None
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(seed: int) -> None:
+def test_cluster_grows_and_shrinks_under_load(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         done: list[int] = []
         async with cluster.client("c1", (url("n1"),)) as client, trio.open_nursery() as nursery:
@@ -140,7 +140,7 @@ def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(seed: in
             assert sorted(member.name for member in await client.members()) == ["n1", "n2", "n3"]
             await remove(client, "n2")
             await sim.sleep(3)
-            assert not sim.running("n2"), "who was removed stops by itself"
+            assert not sim.running("n2"), "a removed member must stop"
             nursery.cancel_scope.cancel()
         async with cluster.client("c2", (url("n3"),)) as client:
             await all_there(client, done)
@@ -148,15 +148,15 @@ def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(seed: in
         await agree(sim, cluster, ["n1", "n3"])
 
     async def agree_soon(sim: SimWorld, cluster: Cluster, name: str) -> None:
-        """The new member serves linearizable reads."""
+        """Wait until the new member serves linearizable reads."""
         async with cluster.client(f"first-{name}", (url(name),)) as client:
             await client.get(b"x", timeout=20)
 
     in_cluster(test, size=1, seed=seed, **LOOSE)
 
 
-def test_a_newcomer_waits_for_who_answers_late() -> None:
-    """It would end, as one whom nobody knows; etcd's waits for ten seconds, too."""
+def test_joining_member_waits_for_slow_peer() -> None:
+    """Like etcd, it waits up to 10 s for the member list before giving up."""
     own = ("http://n2:2380",)
     config = MemberConfig(
         name="n2", data_dir="/data", initial_cluster={"n1": ("http://n1:2380",), "n2": own},
@@ -180,7 +180,7 @@ def test_a_newcomer_waits_for_who_answers_late() -> None:
     in_cluster(test, size=1)
 
 
-def test_a_removed_leader_stops_and_the_others_go_on() -> None:
+def test_removed_leader_stops_and_cluster_continues() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         others = [name for name in cluster.names if name != leader]
@@ -196,16 +196,16 @@ def test_a_removed_leader_stops_and_the_others_go_on() -> None:
     in_cluster(test, **LOOSE)
 
 
-def test_a_leader_removed_without_a_hand_over_stays_for_two_election_timeouts(
+def test_leader_removed_without_transfer_stays_two_election_timeouts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Those who stand for election may have to hear from it that its removal is committed."""
+    """Candidates may need to learn from it that its removal is committed."""
     monkeypatch.setattr(Node, "transfer_leadership", lambda *_: None)
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         async with cluster.client("c1", urls([leader])) as client:
-            with contextlib.suppress(TercetError):  # the answer may be lost with its leadership
+            with contextlib.suppress(TercetError):  # the response may be lost when it steps down
                 await remove(client, leader)
         await sim.sleep(1.5)
         assert sim.running(leader)
@@ -215,7 +215,7 @@ def test_a_leader_removed_without_a_hand_over_stays_for_two_election_timeouts(
     in_cluster(test, **LOOSE)
 
 
-def test_a_member_that_was_down_when_it_was_removed_is_told_by_the_others_and_stops() -> None:
+def test_member_removed_while_down_stops_after_restart() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         victim = next(name for name in cluster.names if name != leader)
@@ -229,8 +229,8 @@ def test_a_member_that_was_down_when_it_was_removed_is_told_by_the_others_and_st
     in_cluster(test, **LOOSE)
 
 
-def test_who_is_asked_for_its_own_removal_answers_before_it_stops() -> None:
-    """The other follower is cut off, so that the removal is not committed before its member holds it."""
+def test_member_responds_to_its_own_removal_before_stopping() -> None:
+    """The other follower is partitioned, so the removal cannot commit until the victim has it."""
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -246,7 +246,7 @@ def test_who_is_asked_for_its_own_removal_answers_before_it_stops() -> None:
     in_cluster(test, **LOOSE)
 
 
-def test_a_dead_member_is_replaced_by_a_new_one_that_starts_empty() -> None:
+def test_dead_member_is_replaced_by_empty_one() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         victim = next(name for name in cluster.names if name != leader)
@@ -266,7 +266,7 @@ def test_a_dead_member_is_replaced_by_a_new_one_that_starts_empty() -> None:
     in_cluster(test, **LOOSE)
 
 
-def test_a_linearizable_list_of_members_is_never_old() -> None:
+def test_linearizable_member_list_is_never_stale() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         away = next(name for name in cluster.names if name != leader)
@@ -284,7 +284,7 @@ def test_a_linearizable_list_of_members_is_never_old() -> None:
     in_cluster(test, **LOOSE)
 
 
-def test_a_learner_serves_only_serializable_reads_and_everything_once_it_is_promoted() -> None:
+def test_learner_serves_only_serializable_reads_until_promoted() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1", (url("n1"),)) as client:
             await client.put(b"k", b"v")
@@ -318,7 +318,7 @@ def test_a_learner_serves_only_serializable_reads_and_everything_once_it_is_prom
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_moving_the_leader_every_second_loses_no_write_and_stops_nobody_for_long(seed: int) -> None:
+def test_frequent_leader_transfers_lose_no_write_and_stall_briefly(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         done: list[int] = []
         longest = 0.0
@@ -349,7 +349,7 @@ def test_moving_the_leader_every_second_loses_no_write_and_stops_nobody_for_long
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_follower_that_was_away_for_too_long_gets_a_snapshot_and_its_watchers_miss_nothing(
+def test_lagging_follower_gets_snapshot_and_watchers_miss_no_event(
     seed: int,
 ) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -370,8 +370,8 @@ def test_a_follower_that_was_away_for_too_long_gets_a_snapshot_and_its_watchers_
             cut(sim, away, others)
             await write(client, [], 300)
             held = cluster.states[away].log.last_index
-            assert cluster.states[leader].log.base_index > held, "the log it needs must be gone"
-            for other in others:  # with what is on its way still
+            assert cluster.states[leader].log.base_index > held, "the entries it needs must be truncated"
+            for other in others:  # drop the messages still in flight
                 sim.network.reset_between(sim.host(away), sim.host(other))
             cut(sim, away, others, -1)
             await agree(sim, cluster, cluster.names)
@@ -383,7 +383,7 @@ def test_a_follower_that_was_away_for_too_long_gets_a_snapshot_and_its_watchers_
     in_cluster(test, seed=seed, **SMALL)
 
 
-def test_a_snapshot_goes_on_after_its_connection_was_cut_in_the_middle() -> None:
+def test_snapshot_transfer_resumes_after_connection_reset() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         away = next(name for name in cluster.names if name != leader)
@@ -402,17 +402,17 @@ def test_a_snapshot_goes_on_after_its_connection_was_cut_in_the_middle() -> None
             await agree(sim, cluster, cluster.names)
         assert said(sim, leader, "sending a snapshot was interrupted") >= 2
         assert said(sim, leader, "sent database snapshot") == 1
-        assert said(sim, away, "receiving database snapshot") == 1, "it must not begin anew"
+        assert said(sim, away, "receiving database snapshot") == 1, "it must not restart"
 
     in_cluster(test, **SMALL)
 
 
 def said(sim: SimWorld, name: str, message: str) -> int:
-    """How often a member has logged that in its present life."""
+    """Count how often a member has logged the message since its last start."""
     return sum(line[2] == message for line in sim.world_for(name).probe.lines)  # type: ignore[attr-defined]
 
 
-def test_a_member_that_loads_its_snapshot_slowly_needs_no_other_while_clients_write(
+def test_slow_snapshot_load_under_writes_needs_no_second_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     run = InlineCompute.run
@@ -442,7 +442,7 @@ def test_a_member_that_loads_its_snapshot_slowly_needs_no_other_while_clients_wr
 
 
 @pytest.mark.parametrize("point", ["keeper.install.renamed", "keeper.commit.before", "disk", "sync"])
-def test_a_crash_while_a_snapshot_is_being_put_in_place_leaves_a_member_that_catches_up(
+def test_member_catches_up_after_crash_during_snapshot_install(
     point: str,
 ) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -468,7 +468,7 @@ def test_a_crash_while_a_snapshot_is_being_put_in_place_leaves_a_member_that_cat
     in_cluster(test, **SMALL)
 
 
-def test_a_new_member_gets_a_snapshot_when_the_beginning_of_the_log_is_gone() -> None:
+def test_new_member_gets_snapshot_after_log_truncation() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1", (url("n1"),)) as client:
             await write(client, [], 300)
@@ -486,7 +486,7 @@ def test_a_new_member_gets_a_snapshot_when_the_beginning_of_the_log_is_gone() ->
 
 
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_no_write_is_lost_while_members_come_go_crash_and_hand_over_at_random(seed: int) -> None:
+def test_random_churn_crashes_and_transfers_lose_no_write(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         draw = stream(seed, "membership-churn")
         present = list(cluster.names)
@@ -526,7 +526,7 @@ def test_no_write_is_lost_while_members_come_go_crash_and_hand_over_at_random(se
                 async with cluster.client(f"lister-{turn}", urls(present)) as lister:
                     listed = await ids_in_time(sim, lister)
                 for name in [one for one in listed if one not in cluster.names]:
-                    cluster.join(name, tuple(present))  # added after all
+                    cluster.join(name, tuple(present))  # the add succeeded despite the error
                 present[:] = sorted(listed)
             nursery.cancel_scope.cancel()
         for name in present:
@@ -539,7 +539,7 @@ def test_no_write_is_lost_while_members_come_go_crash_and_hand_over_at_random(se
 
 
 async def ids_in_time(sim: SimWorld, client: RpcClient) -> dict[str, int]:
-    """The members as a quorum knows them, once there is one."""
+    """Return the linearizable member list, retrying until there is a quorum."""
     for _ in range(60):
         try:
             found = await client.call(
@@ -550,10 +550,10 @@ async def ids_in_time(sim: SimWorld, client: RpcClient) -> dict[str, int]:
             await sim.sleep(0.5)
             continue
         return {member.peerURLs[0].split("/")[2].split(":")[0]: member.ID for member in found.members}
-    raise AssertionError("no quorum any more")
+    raise AssertionError("quorum was lost")
 
 
-def test_the_log_may_have_a_folder_of_its_own() -> None:
+def test_separate_wal_directory_survives_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         done: list[int] = []
         async with cluster.client("c1", urls(cluster.names)) as client:
@@ -572,15 +572,15 @@ def test_the_log_may_have_a_folder_of_its_own() -> None:
     in_cluster(test, wal_dir="/log")
 
 
-def test_reads_by_lease_are_linearizable_when_their_leader_is_cut_off() -> None:
-    """It answers for a moment; by the time that the others have another leader it has stopped."""
+def test_lease_reads_stay_linearizable_when_leader_is_partitioned() -> None:
+    """The old leader serves reads briefly, but stops before a new leader is elected."""
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         others = [name for name in cluster.names if name != leader]
         async with cluster.client("c1", (url(leader),)) as old, cluster.client("c2", urls(others)) as new:
             await old.put(b"k", b"before")
-            await sim.sleep(0.5)  # some heartbeats: each begins the lease anew
+            await sim.sleep(0.5)  # a few heartbeats, each of which renews the lease
             cut(sim, leader, others)
             assert (await old.get(b"k", timeout=0.3)).kvs[0].value == b"before"
             await leader_of(sim, cluster, other_than=leader)
@@ -591,7 +591,7 @@ def test_reads_by_lease_are_linearizable_when_their_leader_is_cut_off() -> None:
     in_cluster(test, read_only_lease=True)
 
 
-def test_a_start_gives_holes_back_when_there_are_enough_of_them() -> None:
+def test_startup_defragments_above_threshold() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         (name,) = cluster.names
         async with cluster.client("c1", (url(name),)) as client:

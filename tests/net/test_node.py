@@ -1,4 +1,4 @@
-"""The node's loop, alone in a simulated world, with a disk and peers that the test holds in its hands."""
+"""Tests of the node loop in a simulated world with a fake disk and fake peers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tercet.sim.contract_runner import run_in_world
 from .node_bench import TIMEOUT, Bench, on_bench, put
 
 
-def test_a_sole_member_leads_at_once_and_answers_a_proposal() -> None:
+def test_single_member_leads_immediately_and_applies_proposal() -> None:
     async def test(bench: Bench) -> None:
         assert bench.node.is_leader
         bench.put(b"a")
@@ -54,7 +54,7 @@ def test_proposals_queued_together_share_one_wal_record() -> None:
     on_bench(test)
 
 
-def test_an_error_stops_the_node_though_an_answer_before_it_has_led_to_another_proposal() -> None:
+def test_error_stops_node_even_if_callback_proposed_again() -> None:
     async def main(world: World) -> None:
         bench = Bench(world)
         async with trio.open_nursery() as nursery:
@@ -74,7 +74,7 @@ def test_an_error_stops_the_node_though_an_answer_before_it_has_led_to_another_p
     assert group.value.subgroup(Corruption) is not None
 
 
-def test_the_newest_proposal_can_be_extended_until_it_leaves() -> None:
+def test_newest_proposal_can_be_extended_until_it_is_sent() -> None:
     async def test(bench: Bench) -> None:
         def extend(done: Done, request: rpc.PutRequest) -> bool:
             return bench.node.extend(done, request.SerializeToString())
@@ -97,7 +97,7 @@ def test_the_newest_proposal_can_be_extended_until_it_leaves() -> None:
     on_bench(test)
 
 
-def test_who_comes_later_has_no_part_in_a_proposal_that_runs_out_of_time_before() -> None:
+def test_extend_rejects_a_proposal_queued_in_an_earlier_tick() -> None:
     async def test(bench: Bench) -> None:
         bench.put(b"a")  # there is no leader, so it waits
         first = bench.node._applier.waiters[bench.node._sequence][0]
@@ -108,7 +108,7 @@ def test_who_comes_later_has_no_part_in_a_proposal_that_runs_out_of_time_before(
     on_bench(test, members=3)
 
 
-def test_a_request_that_is_too_large_is_refused_at_once() -> None:
+def test_oversized_request_is_rejected_immediately() -> None:
     async def test(bench: Bench) -> None:
         bench.put(b"a", bytes(1000))
         assert bench.outcomes == [rpc_errors.REQUEST_TOO_LARGE]
@@ -116,7 +116,7 @@ def test_a_request_that_is_too_large_is_refused_at_once() -> None:
     on_bench(test)
 
 
-def test_without_a_leader_a_proposal_and_a_read_wait_until_their_timeout() -> None:
+def test_proposal_and_read_time_out_without_leader() -> None:
     async def test(bench: Bench) -> None:
         reads: list[RpcError | None] = []
         bench.put(b"a")
@@ -129,7 +129,7 @@ def test_without_a_leader_a_proposal_and_a_read_wait_until_their_timeout() -> No
     on_bench(test, members=3)
 
 
-def test_a_proposal_held_for_want_of_a_leader_goes_to_the_leader_that_appears() -> None:
+def test_proposal_queued_without_leader_is_sent_after_election() -> None:
     async def test(bench: Bench) -> None:
         bench.put(b"a")
         await bench.lead()
@@ -142,7 +142,7 @@ def test_a_proposal_held_for_want_of_a_leader_goes_to_the_leader_that_appears() 
     on_bench(test, members=3)
 
 
-def test_what_could_not_be_forwarded_is_forwarded_once_the_leader_is_reachable() -> None:
+def test_forwarding_is_retried_once_leader_is_reachable() -> None:
     async def test(bench: Bench) -> None:
         bench.receive(HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0))
         await bench.settle()
@@ -159,7 +159,7 @@ def test_what_could_not_be_forwarded_is_forwarded_once_the_leader_is_reachable()
     on_bench(test, members=3)
 
 
-def test_a_client_deadline_earlier_than_the_members_own_is_kept() -> None:
+def test_earlier_client_deadline_is_honored() -> None:
     async def test(bench: Bench) -> None:
         deadline = bench.world.clock.monotonic() + 1.0
         bench.node.propose(Command.PUT, put(b"a"), bench.outcomes.append, deadline)
@@ -170,11 +170,11 @@ def test_a_client_deadline_earlier_than_the_members_own_is_kept() -> None:
 
 
 @pytest.mark.parametrize(("redialled", "error"), [
-    (None, rpc_errors.TIMEOUT_CONNECTION_LOST),  # and not again since
+    (None, rpc_errors.TIMEOUT_CONNECTION_LOST),  # never reconnected
     (0.5, rpc_errors.TIMEOUT_CONNECTION_LOST),
-    (-60.0, rpc_errors.TIMEOUT),  # long before: that was not it
+    (-60.0, rpc_errors.TIMEOUT),  # reconnected long before the proposal
 ])  # fmt: skip
-def test_a_proposal_lost_with_a_connection_times_out_with_that_reason(
+def test_proposal_lost_with_connection_reports_connection_lost(
     redialled: float | None, error: RpcError
 ) -> None:
     async def test(bench: Bench) -> None:
@@ -193,9 +193,11 @@ def test_a_proposal_lost_with_a_connection_times_out_with_that_reason(
 
 @pytest.mark.parametrize(("lost", "error"), [
     ((2, 3), rpc_errors.TIMEOUT_CONNECTION_LOST),
-    ((2,), rpc_errors.TIMEOUT),  # a quorum stayed
+    ((2,), rpc_errors.TIMEOUT),  # a quorum stayed connected
 ])  # fmt: skip
-def test_a_leader_without_a_quorum_of_connections_says_so(lost: tuple[int, ...], error: RpcError) -> None:
+def test_leader_without_connected_quorum_reports_connection_lost(
+    lost: tuple[int, ...], error: RpcError
+) -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
         bench.sent.since = dict.fromkeys(lost, None)
@@ -209,7 +211,7 @@ def test_a_leader_without_a_quorum_of_connections_says_so(lost: tuple[int, ...],
     on_bench(test, members=3)
 
 
-def test_a_proposal_lost_with_its_leader_times_out_with_that_reason() -> None:
+def test_proposal_lost_with_leader_reports_leader_failure() -> None:
     async def test(bench: Bench) -> None:
         bench.receive(HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0))
         await bench.settle()
@@ -224,7 +226,7 @@ def test_a_proposal_lost_with_its_leader_times_out_with_that_reason() -> None:
     on_bench(test, members=3)
 
 
-def test_reads_of_one_turn_share_a_round_and_are_served_when_it_is_confirmed() -> None:
+def test_reads_in_one_iteration_share_a_read_index_round() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
         bench.sent.messages.clear()
@@ -241,7 +243,7 @@ def test_reads_of_one_turn_share_a_round_and_are_served_when_it_is_confirmed() -
     on_bench(test, members=3)
 
 
-def test_a_read_round_that_is_not_confirmed_is_asked_again_under_a_new_context() -> None:
+def test_unconfirmed_read_index_is_retried_with_new_context() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
         bench.node.read_index(lambda error: None)
@@ -253,7 +255,7 @@ def test_a_read_round_that_is_not_confirmed_is_asked_again_under_a_new_context()
     on_bench(test, members=3)
 
 
-def test_a_batch_that_takes_long_to_apply_is_told() -> None:
+def test_slow_apply_is_logged_and_counted() -> None:
     async def test(bench: Bench) -> None:
         def slowly(*_: object) -> None:
             bench.clock.ahead += 0.2
@@ -267,7 +269,7 @@ def test_a_batch_that_takes_long_to_apply_is_told() -> None:
     on_bench(test)
 
 
-def test_watchers_are_told_once_per_applied_batch_until_they_unsubscribe() -> None:
+def test_subscribers_are_notified_per_batch_until_unsubscribed() -> None:
     async def test(bench: Bench) -> None:
         told: list[tuple[int, int]] = []
         unsubscribe = bench.node.subscribe(lambda events, revision: told.append((len(events), revision)))
@@ -283,7 +285,7 @@ def test_watchers_are_told_once_per_applied_batch_until_they_unsubscribe() -> No
     on_bench(test)
 
 
-def test_peers_messages_beyond_the_inboxs_bound_are_dropped() -> None:
+def test_peer_messages_beyond_inbox_limit_are_dropped() -> None:
     async def main(world: World) -> None:
         bench = Bench(world, 3)
         bench.node.limits.inbox_messages = 10
@@ -299,7 +301,7 @@ def test_peers_messages_beyond_the_inboxs_bound_are_dropped() -> None:
     run_in_world(main)
 
 
-def test_a_call_goes_to_the_leader_or_is_answered_here_or_says_that_there_is_none() -> None:
+def test_call_leader_forwards_runs_locally_or_reports_no_leader() -> None:
     async def answer(payload: bytes) -> bytes:
         return b"here " + payload
 
@@ -322,7 +324,7 @@ def test_a_call_goes_to_the_leader_or_is_answered_here_or_says_that_there_is_non
     on_bench(alone)
 
 
-def test_an_error_of_the_outcome_is_raised_by_who_waits_for_it() -> None:
+def test_propose_and_wait_raises_apply_error() -> None:
     async def test(bench: Bench) -> None:
         with pytest.raises(RpcError) as error:
             revoke = rpc.LeaseRevokeRequest(ID=5).SerializeToString()
@@ -332,7 +334,7 @@ def test_an_error_of_the_outcome_is_raised_by_who_waits_for_it() -> None:
     on_bench(test)
 
 
-def test_what_others_forwarded_while_leadership_moves_is_passed_on_to_the_next_leader() -> None:
+def test_proposals_forwarded_during_transfer_reach_new_leader() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
         bench.node.happen(TransferLeader(2))
@@ -350,7 +352,7 @@ def test_what_others_forwarded_while_leadership_moves_is_passed_on_to_the_next_l
     on_bench(test, members=3)
 
 
-def test_a_change_of_members_is_refused_by_the_machine_and_so_by_raft() -> None:
+def test_membership_change_rejected_by_state_machine_skips_raft() -> None:
     async def test(bench: Bench) -> None:
         outcomes: list[ApplyResult | RpcError] = []
         unknown = rpc.MemberRemoveRequest(ID=9).SerializeToString()
@@ -367,11 +369,11 @@ def test_a_change_of_members_is_refused_by_the_machine_and_so_by_raft() -> None:
     on_bench(test)
 
 
-def test_a_learner_takes_nothing_from_clients_and_still_tells_its_own_name() -> None:
+def test_learner_rejects_client_requests_but_publishes_attributes() -> None:
     async def test(bench: Bench) -> None:
         bench.node.machine.members.load([MemberView(1, "", ("http://n1:2380",), (), True)], [])
         bench.put(b"a")
-        await bench.settle()  # the machine's members are looked at with the next entry
+        await bench.settle()  # the membership is rechecked on the next entry
         bench.put(b"b")
         reads: list[RpcError | None] = []
         bench.node.read_index(reads.append)

@@ -1,4 +1,4 @@
-"""The node's loop and its disk: what is written when, and who hears of it before it is durable."""
+"""Tests of the node loop's WAL batching and of what it sends before and after an fsync."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tercet.sim.contract_runner import run_in_world
 from .node_bench import Bench, HeldStorage, on_bench
 
 
-def test_what_arrives_during_a_sync_goes_into_one_next_record_and_is_answered_after_its_own() -> None:
+def test_proposals_during_fsync_share_next_record_and_wait_for_it() -> None:
     async def test(bench: Bench) -> None:
         bench.storage.hold()
         bench.storage.written.clear()
@@ -43,7 +43,7 @@ def test_what_arrives_during_a_sync_goes_into_one_next_record_and_is_answered_af
     on_bench(test)
 
 
-def test_proposals_are_refused_while_too_many_bytes_of_them_are_under_way() -> None:
+def test_proposals_are_rejected_above_pending_bytes_limit() -> None:
     async def test(bench: Bench) -> None:
         bench.storage.hold()
         bench.node.limits.waiting_bytes = 2000
@@ -60,7 +60,7 @@ def test_proposals_are_refused_while_too_many_bytes_of_them_are_under_way() -> N
     on_bench(test)
 
 
-def test_a_follower_acknowledges_entries_only_once_they_are_durable() -> None:
+def test_follower_acknowledges_entries_only_after_fsync() -> None:
     async def test(bench: Bench) -> None:
         bench.storage.hold()
         entries = (Entry(1, 1, b""), Entry(1, 2, b""))
@@ -79,7 +79,7 @@ def test_a_follower_acknowledges_entries_only_once_they_are_durable() -> None:
     on_bench(test, members=3)
 
 
-def test_a_leader_sends_before_its_own_disk_has_synced() -> None:
+def test_leader_replicates_before_its_own_fsync() -> None:
     async def test(bench: Bench) -> None:
         await bench.lead()
         bench.sent.messages.clear()
@@ -93,7 +93,7 @@ def test_a_leader_sends_before_its_own_disk_has_synced() -> None:
     on_bench(test, members=3)
 
 
-def test_a_failing_disk_stops_the_node_and_answers_who_waits() -> None:
+def test_disk_failure_stops_node_and_fails_pending_proposals() -> None:
     outcomes: list[Any] = []
 
     async def main(world: World) -> None:
@@ -127,7 +127,7 @@ def test_a_single_member_applies_an_entry_only_after_its_fsync_returns() -> None
     on_bench(test)
 
 
-def test_entries_owed_for_the_disk_replace_the_tail_they_conflict_with() -> None:
+def test_wal_batch_replaces_conflicting_tail() -> None:
     batch = WalBatch()
     batch.add_entries((Entry(1, 5), Entry(1, 6), Entry(1, 7)))
     batch.add_entries((Entry(2, 6),))
@@ -138,7 +138,7 @@ def test_entries_owed_for_the_disk_replace_the_tail_they_conflict_with() -> None
         batch.add_entries((Entry(3, 5),))
 
 
-def test_messages_wait_for_the_newest_batch_that_was_owed_before_them() -> None:
+def test_messages_wait_for_newest_pending_wal_batch() -> None:
     async def main(world: World) -> None:
         storage = HeldStorage()
         finished: list[WalBatch] = []

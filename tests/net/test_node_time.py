@@ -1,4 +1,4 @@
-"""The node's loop and its clock: pauses, leaps, and leases that are counted in ticks."""
+"""Tests of the node loop under pauses and clock jumps, with and without leader leases."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tercet.core.rpc_errors import RpcError
 from .node_bench import Bench, on_bench
 
 
-def test_ticks_missed_in_a_pause_are_not_made_up_for() -> None:
+def test_ticks_missed_during_pause_are_not_replayed() -> None:
     async def test(bench: Bench) -> None:
         def ticks() -> int:
             return sum(isinstance(event, Tick) for event in bench.steps.events)
@@ -33,7 +33,7 @@ def test_ticks_missed_in_a_pause_are_not_made_up_for() -> None:
 
 
 async def lead_with_a_lease(bench: Bench) -> None:
-    """A majority has answered a heartbeat."""
+    """Become leader and have a quorum acknowledge a heartbeat."""
     await bench.lead()
     await bench.world.clock.sleep(0.15)
     for beat in bench.sent.take(HeartbeatRequest):
@@ -41,15 +41,15 @@ async def lead_with_a_lease(bench: Bench) -> None:
     await bench.settle()
 
 
-def test_with_leases_the_ticks_of_a_pause_are_counted_before_the_next_read() -> None:
-    """The others have elected somebody else by then."""
+def test_leader_lease_expires_after_pause_before_next_read() -> None:
+    """The other members may have elected a new leader during the pause."""
 
     async def test(bench: Bench) -> None:
         await lead_with_a_lease(bench)
         reads: list[RpcError | None] = []
         bench.node.read_index(reads.append)
         await bench.settle()
-        assert reads == [None], "nobody has to be asked while the lease runs"
+        assert reads == [None], "a lease read needs no round trip"
         bench.clock.ahead += 60.0
         bench.node.read_index(reads.append)
         await bench.settle()
@@ -59,8 +59,8 @@ def test_with_leases_the_ticks_of_a_pause_are_counted_before_the_next_read() -> 
 
 
 @pytest.mark.parametrize(("stall", "times"), [(60.0, 1), (0.19, 4)], ids=["paused once", "always late"])
-def test_with_leases_a_turn_that_takes_long_is_counted_too(stall: float, times: int) -> None:
-    """However its turns stand still: after half a second the lease has ended."""
+def test_leader_lease_expires_during_slow_loop_iterations(stall: float, times: int) -> None:
+    """The lease expires after 0.5 s regardless of how the loop stalls."""
 
     async def test(bench: Bench) -> None:
         await lead_with_a_lease(bench)
@@ -86,7 +86,7 @@ def test_with_leases_a_turn_that_takes_long_is_counted_too(stall: float, times: 
     on_bench(test, members=3, lease=1)
 
 
-def test_with_leases_a_busy_leader_ticks_as_often_as_one_at_rest() -> None:
+def test_busy_lease_leader_ticks_at_normal_rate() -> None:
     async def test(bench: Bench) -> None:
         bench.steps.events.clear()
         for number in range(200):
@@ -98,7 +98,7 @@ def test_with_leases_a_busy_leader_ticks_as_often_as_one_at_rest() -> None:
     on_bench(test, lease=1)
 
 
-def test_with_leases_a_promise_not_to_vote_is_kept_when_the_clock_leaps_ahead() -> None:
+def test_follower_honors_leader_lease_after_clock_jump() -> None:
     async def test(bench: Bench) -> None:
         bench.receive(HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0))
         await bench.settle()

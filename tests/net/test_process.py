@@ -1,4 +1,4 @@
-"""What a member's process makes of its end."""
+"""Tests of how the member process exits."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ sys.exit(process.run_command_line(["--data-dir", sys.argv[1]], {}))
 """
 
 
-def test_an_error_after_the_signal_is_explained_like_any_other(tmp_path: Path) -> None:
+def test_error_during_shutdown_is_reported_without_traceback(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FAILS_WHILE_IT_STOPS, str(tmp_path / "data")]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 1

@@ -1,4 +1,4 @@
-"""Chromium without a window, driven over a pair of pipes (the DevTools protocol), for tests of pages."""
+"""A headless Chromium for page tests, driven by the DevTools protocol over a pair of pipes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 PROGRAM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 _PATIENCE_SECONDS = 60.0
-#: Gathers what goes wrong in a page, from its first script on.
+#: Collects a page's errors and warnings. Runs before the page's first script.
 _GATHER = """
 window.problems = [];
 addEventListener("error", (event) => problems.push(event.message));
@@ -24,7 +24,7 @@ for (const name of ["error", "warn"]) console[name] = (...words) => problems.pus
 
 
 class Browser:
-    """One browser with one page. Use as a context manager."""
+    """A browser with one page. Use as a context manager."""
 
     def __init__(self, profile: Path, width: int = 1440, height: int = 900) -> None:
         assert PROGRAM is not None
@@ -67,7 +67,7 @@ class Browser:
         self.wait(f"document.readyState === 'complete' && location.href.startsWith({json.dumps(address)})")
 
     def evaluate(self, expression: str) -> Any:
-        """The value of a JavaScript expression; a failing one fails the test."""
+        """Return the value of a JavaScript expression. An exception fails the test."""
         wanted = {"expression": expression, "returnByValue": True, "awaitPromise": True}
         result = self._call("Runtime.evaluate", wanted)
         assert "exceptionDetails" not in result, result["exceptionDetails"]
@@ -77,7 +77,7 @@ class Browser:
         """Wait until an expression is true."""
         end = time.monotonic() + _PATIENCE_SECONDS
         while not self.evaluate(expression):
-            assert time.monotonic() < end, f"never true: {expression}"
+            assert time.monotonic() < end, f"timed out waiting for: {expression}"
             time.sleep(0.02)
 
     def press(self, key: str, modifiers: int = 0) -> None:
@@ -88,11 +88,11 @@ class Browser:
         self._call("Input.dispatchKeyEvent", {"type": "keyUp", **named})
 
     def type(self, text: str) -> None:
-        """Write text into what has the focus."""
+        """Type text into the focused element."""
         self._call("Input.insertText", {"text": text})
 
     def emulate(self, width: int, height: int, scheme: str = "light") -> None:
-        """Be a screen of that size whose user prefers ``light`` or ``dark``, and things that do not move."""
+        """Emulate a screen size and a ``light`` or ``dark`` color scheme, with reduced motion."""
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self._call("Emulation.setDeviceMetricsOverride", screen)
         wishes = {"prefers-color-scheme": scheme, "prefers-reduced-motion": "reduce"}
@@ -101,7 +101,7 @@ class Browser:
         self.evaluate("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
     def picture(self, file: Path) -> None:
-        """Write what the page looks like as PNG."""
+        """Save a screenshot as PNG."""
         file.write_bytes(base64.b64decode(self._call("Page.captureScreenshot", {"format": "png"})["data"]))
 
     def _call(self, method: str, parameters: dict[str, Any]) -> dict[str, Any]:
@@ -120,9 +120,9 @@ class Browser:
     def _receive(self) -> dict[str, Any]:
         while b"\0" not in self._buffer:
             ready, _, _ = select.select([self._output], [], [], _PATIENCE_SECONDS)
-            assert ready, "the browser does not answer"
+            assert ready, "timed out waiting for the browser"
             part = os.read(self._output, 1 << 16)
-            assert part, "the browser has gone"
+            assert part, "the browser closed the pipe"
             self._buffer += part
         line, _, self._buffer = self._buffer.partition(b"\0")
         found: dict[str, Any] = json.loads(line)

@@ -1,4 +1,4 @@
-"""Traces that the tests of reports share."""
+"""Trace fixtures shared by the report tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ..core.traced_cluster import small_history
 
 @pytest.fixture(scope="session")
 def trace_bytes() -> bytes:
-    """An election, writes, a leader cut off, a crash and a restart."""
+    """Return a trace with an election, writes, an isolated leader, a crash and a restart."""
     return bytes(small_history().data)
 
 

@@ -1,4 +1,4 @@
-/* What a reader could not read on the page as it is now, in words; nothing when all is well. */
+/* Return a description of each overlapping or clipped label on the page; empty if there is none. */
 (() => {
   const found = [], visible = (node) => { const box = node.getBoundingClientRect(); return box.width > 0 && box.height > 0; };
   const name = (node) => `${node.closest("[data-node]")?.dataset.node || ""} ${node.getAttribute("class") || node.parentNode.getAttribute("class")} "${node.textContent}"`.trim();

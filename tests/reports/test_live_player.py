@@ -1,4 +1,4 @@
-"""Recordings of running members in the player."""
+"""Tests for the player's view of live recordings."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tercet.reports.player.live import LivePlayer, live_view
 
 
 def truth(node: int, time: int, last: int, commit: int) -> Step:
-    """The first step of a recording, as members make it."""
+    """Return the checkpoint step with which a member starts a recording."""
     entries = tuple(Entry(4, index, b"x") for index in range(last - 1, last + 1))
     effects = Effects(
         hard_state=HardState(4, 1, commit), soft_state=SoftState(Role.LEADER, node, 4), entries=entries,
@@ -20,18 +20,18 @@ def truth(node: int, time: int, last: int, commit: int) -> Step:
     return Step(node, 0, time, Tick(), effects, b"")
 
 
-def test_what_was_true_is_shown_and_not_told_as_news() -> None:
+def test_checkpoint_is_shown_as_state_not_as_event() -> None:
     trace = Trace(Header(members=((1, "n1"), (2, "n2"))), (truth(1, 1, 90, 90), truth(1, 2, 500, 499)), False)
     view = live_view(trace)
     first, again = view.steps
-    assert first.title == "was already running when this recording begins"
-    assert again.title == "did more than could be kept; from here on all of it again"
+    assert first.title == "already running when the recording started"
+    assert again.title == "some steps were dropped; the recording resumes here"
     assert first.details == again.details == ()
     assert {first.title, again.title, view.title} <= catalogue("zh").keys()
     assert (again.change["commit"], again.change["base"]) == (499, 498)
 
 
-def test_the_page_takes_later_views() -> None:
+def test_page_accepts_view_updates() -> None:
     trace = Trace(Header(members=((1, "n1"),)), (truth(1, 1, 90, 90),), False)
     assert b"window.tercet" in LivePlayer().page(trace)
     assert len(json.loads(LivePlayer().view(trace))["steps"]) == 1

@@ -1,4 +1,4 @@
-"""Everything that the player says is said in every language; this names what is not."""
+"""Check that every phrase of the player has a Chinese translation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TRANSCRIPTS = sorted((ROOT / "tests/core/transcripts").glob("raft_*.txt"))
 
 
 def templates(phrase: Phrase | int, *, outer: bool = True) -> Iterator[str]:
-    """The templates in a phrase, and itself when it is a whole sentence."""
+    """Yield the templates in a phrase. A plain string counts only at the top level."""
     if isinstance(phrase, tuple):
         yield str(phrase[0])
         for part in phrase[1:]:
@@ -33,14 +33,14 @@ def said(view: View) -> Iterator[str]:
     for step in view.steps:
         for phrase in (step.title, *step.details):
             yield from templates(phrase)
-        for why, _ in step.refused:  # its details are the core's own words
+        for why, _ in step.refused:  # the details come from the core and are not translated
             yield str(why[1] if isinstance(why, tuple) else why)
     for flight in view.flights:
         yield from templates(flight.text)
 
 
 def played(file: Path) -> View:
-    """What the player shows of a transcript."""
+    """Run a transcript and return the player's view of it."""
     transcript = Transcript()
     for block in file.read_text().strip().split("\n\n"):
         head = block.split("\n----")[0].split("\n")
@@ -52,34 +52,34 @@ def untranslated(found: set[str]) -> set[str]:
     return found - catalogue("zh").keys()
 
 
-def test_all_that_transcripts_show_is_said_in_chinese() -> None:
+def test_transcript_phrases_are_translated() -> None:
     found = {template for file in TRANSCRIPTS for template in said(played(file))}
     assert len(found) > 100
     assert {each for each in untranslated(found) if not each.startswith("{0} stops: ")} == set()
 
 
-def test_every_reason_of_a_refusal_and_every_rule_is_said_in_chinese() -> None:
+def test_rejection_reasons_and_rule_names_are_translated() -> None:
     assert untranslated({rule.sentence for rule in RULES.values()} | set(WITHOUT)) == set()
 
 
-def test_every_sentence_of_the_scripts_is_said_in_chinese() -> None:
+def test_script_strings_are_translated() -> None:
     text = "".join(script.read_text() for script in (ROOT / "reports/player/static").glob("*.js"))
-    said_at_once = re.findall(r'\bsay\(\[?"([^"]+)"', text)
+    said_at_once = re.findall(r'\btranslate\(\[?"([^"]+)"', text)
     choices = re.findall(r'\["((?:it|its|a|this|all) [^"]+)"', text)
     assert len(said_at_once) > 20 < len(choices) + 15
     assert untranslated({*said_at_once, *choices}) == set()
 
 
-def test_no_translation_has_lost_or_gained_a_place() -> None:
+def test_translations_preserve_placeholders() -> None:
     for english, chinese in catalogue("zh").items():
         assert sorted(re.findall(r"\{\d\}", english)) == sorted(re.findall(r"\{\d\}", chinese)), english
 
 
 @pytest.mark.parametrize(("language", "words"), [("en", "follows {0}"), ("zh", "跟随 {0}")])
-def test_data_is_never_taken_for_a_template(language: str, words: str) -> None:
+def test_arguments_are_not_expanded_as_templates(language: str, words: str) -> None:
     assert say(("follows {0}", "{1} {0}"), language) == words.replace("{0}", "{1} {0}")
 
 
-def test_numbers_get_places_of_their_own() -> None:
+def test_numbers_become_placeholders() -> None:
     assert numbered("candidate 3 in term 2") == ("candidate {0} in term {1}", "3", "2")
     assert say(numbered("candidate 3 in term 2")) == "candidate 3 in term 2"

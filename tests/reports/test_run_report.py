@@ -1,4 +1,4 @@
-"""The page of a failed run: it says what went wrong, to whom, when, and how to see it again."""
+"""Tests for the HTML report of a failed run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tercet.reports.trace.view import view_of
 
 from .browser import PROGRAM, Browser
 
-#: Members that tell a watch of progress before what came before it.
+#: Plans with a planted bug that sends progress notifications ahead of earlier events.
 PLANS = [
     Plan(
         seed=seed,
@@ -39,7 +39,7 @@ PLANS = [
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A kept run that failed."""
+    """Return the directory of a stored failed run."""
     for plan in PLANS:
         parts: list[bytes] = []
         outcome, record = run_plan(plan, parts.append)
@@ -48,31 +48,31 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
             save_run(folder, outcome, record, b"".join(parts))
             write_report(folder)
             return folder
-    raise AssertionError("no run has failed")
+    raise AssertionError("no run failed")
 
 
-def test_the_page_says_what_went_wrong_and_how_to_see_it_again(run: Path) -> None:
+def test_report_explains_failure_and_how_to_reproduce_it(run: Path) -> None:
     page = (run / "report.html").read_text()
-    assert "<h1>A watch was told something wrong</h1>" in page
-    assert "is told: nothing more up to revision" in page
+    assert "<h1>Watch guarantee violated</h1>" in page
+    assert "receives: progress notification at revision" in page
     assert f"tercet campaign replay {run}" in page
-    assert "<h2>What the members wrote</h2>" in page
+    assert "<h2>Member logs</h2>" in page
     plan = re.search(r"data:application/json;base64,([^\"]+)", page)
     assert plan is not None
     assert msgspec.json.decode(base64.b64decode(plan[1]), type=Plan) == load_run(run).outcome.plan
-    assert not re.search(r"""(src|href)=["']?https?:""", page), "it is read offline"
+    assert not re.search(r"""(src|href)=["']?https?:""", page), "the report must work offline"
 
 
-@pytest.mark.parametrize(("checker", "said"), [
-    ("promises", "A member promised what was not on its disk"),
-    ("queues", "One of those who use the cluster was told something wrong"),
-    ("cas-register", "The clients were told things that contradict each other"),
+@pytest.mark.parametrize(("checker", "headline"), [
+    ("promises", "Durability violated"),
+    ("machines", "Response contradicts the workload's model"),
+    ("cas-register", "Linearizability violated"),
 ])  # fmt: skip
-def test_the_headline_is_about_what_was_found(checker: str, said: str) -> None:
-    assert meaning_of("invalid", checker, "")[0] == said
+def test_headline_matches_checker(checker: str, headline: str) -> None:
+    assert meaning_of("invalid", checker, "")[0] == headline
 
 
-def test_what_a_member_says_again_and_again_stands_there_once() -> None:
+def test_log_table_collapses_repeated_messages() -> None:
     lines = [
         StoredLogLine(at / 10, member, "warn", "it is late", "") for at in range(4) for member in ("n1", "n2")
     ]
@@ -80,14 +80,14 @@ def test_what_a_member_says_again_and_again_stands_there_once() -> None:
     assert table.count("it is late <b>and 3 more</b>") == table.count("it is late") == 2
 
 
-def test_the_player_does_not_praise_a_run_that_failed(run: Path) -> None:
+def test_player_omits_replay_status_for_failed_run(run: Path) -> None:
     facts = dict(view_of(read_trace(load_run(run).trace)).facts)
     assert facts["verdict"] == "invalid (watch)"
     assert "replay" not in facts
 
 
 @pytest.mark.parametrize("checker", ["crash", "members", "liveness", "invariants", "etcd", "a new one"])
-def test_every_check_has_words_and_needs_no_trace(run: Path, checker: str) -> None:
+def test_report_renders_for_any_checker_without_trace(run: Path, checker: str) -> None:
     kept = load_run(run)
     outcome: RunResult = msgspec.structs.replace(kept.outcome, checker=checker, reason="<b>7</b> is missing")
     page = render_report(msgspec.structs.replace(kept, outcome=outcome, trace=b""), "run")
@@ -96,7 +96,7 @@ def test_every_check_has_words_and_needs_no_trace(run: Path, checker: str) -> No
 
 
 @pytest.mark.parametrize(("begin", "end"), [(0.0, 10.3), (4.147, 4.1515), (0.0, 3600.0)])
-def test_an_axis_has_a_few_round_numbers(begin: float, end: float) -> None:
+def test_axis_has_few_ticks_within_window(begin: float, end: float) -> None:
     ticks = list(Window(begin, end).ticks())
     assert 2 <= len(ticks) <= 7
     assert all(begin <= tick <= end for tick in ticks)
@@ -104,7 +104,7 @@ def test_an_axis_has_a_few_round_numbers(begin: float, end: float) -> None:
 
 @pytest.fixture
 def address(run: Path) -> Iterator[str]:
-    """The page over HTTP: a browser lets nobody look into the frame of a file."""
+    """Serve the report over HTTP, because browsers block access to frames of file: URLs."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(run)))
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
@@ -115,10 +115,10 @@ def address(run: Path) -> Iterator[str]:
 
 
 @pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
-def test_a_click_opens_the_player_at_that_very_step(address: str, tmp_path: Path) -> None:
+def test_click_opens_player_at_linked_step(address: str, tmp_path: Path) -> None:
     with Browser(tmp_path, 390, 800) as browser:
         browser.open(address)
-        assert browser.evaluate("document.documentElement.scrollWidth") <= 390, "a phone shows all of it"
+        assert browser.evaluate("document.documentElement.scrollWidth") <= 390, "must fit on a phone"
         for place in (0, -1):
             wanted = browser.evaluate(
                 f"[...document.querySelectorAll('a[data-step]')].at({place}).dataset.step"

@@ -1,4 +1,4 @@
-"""``tercet trace`` on files."""
+"""Tests for the ``tercet trace`` commands."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def file(tmp_path: Path, trace_bytes: bytes) -> Path:
     return path
 
 
-def test_a_good_trace_is_valid(file: Path, trace: Trace) -> None:
+def test_verify_accepts_unmodified_trace(file: Path, trace: Trace) -> None:
     result = run("verify", file)
     assert result.exit_code == 0, result.output
     assert result.output.startswith(f"valid: {len(trace.records)} records of 3 nodes (n1, n2, n3)")
@@ -33,7 +33,7 @@ def test_a_good_trace_is_valid(file: Path, trace: Trace) -> None:
     assert (row["verdict"], row["mismatches"], row["seed"], row["truncated"]) == ("valid", [], 1, False)
 
 
-def test_a_trace_in_cbor_is_the_same_trace_and_tells_when_it_was_cut(file: Path, trace: Trace) -> None:
+def test_cbor_export_round_trips_and_detects_truncation(file: Path, trace: Trace) -> None:
     assert run("export", file, "--format", "cbor").exit_code == 0
     written = file.with_suffix(".cbor")
     assert run("verify", written).output == run("verify", file).output
@@ -42,10 +42,10 @@ def test_a_trace_in_cbor_is_the_same_trace_and_tells_when_it_was_cut(file: Path,
     written.write_bytes(written.read_bytes()[:-1])
     cut = run("verify", written)
     assert cut.exit_code == 2
-    assert f"it ends before item {len(trace.records) + 1} does" in cut.output
+    assert f"truncated in item {len(trace.records) + 1}" in cut.output
 
 
-def test_a_changed_trace_is_invalid_and_says_where(file: Path, trace: Trace) -> None:
+def test_verify_reports_position_of_mismatch(file: Path, trace: Trace) -> None:
     data = bytearray(file.read_bytes())
     step = next(record for record in trace.records if isinstance(record, Step) and record.effects.entries)
     at = data.index(step.digest)
@@ -59,12 +59,12 @@ def test_a_changed_trace_is_invalid_and_says_where(file: Path, trace: Trace) -> 
     assert (mismatch["record"], mismatch["what"]) == (place, "digest")
 
 
-def test_a_trace_without_steps_is_unknown(file: Path, trace: Trace) -> None:
+def test_verify_returns_unknown_for_trace_without_steps(file: Path, trace: Trace) -> None:
     file.write_bytes(TraceEncoder().begin(trace.header))
     assert run("verify", file).exit_code == 2
 
 
-def test_what_cannot_be_read_is_told_in_one_line(tmp_path: Path) -> None:
+def test_unreadable_file_gives_one_line_error(tmp_path: Path) -> None:
     junk = tmp_path / "junk"
     junk.write_bytes(b"junk")
     for path, text in ((junk, "not a trace"), (tmp_path / "none", "No such file or directory")):
@@ -74,19 +74,19 @@ def test_what_cannot_be_read_is_told_in_one_line(tmp_path: Path) -> None:
         assert len(result.output.splitlines()) == 1
 
 
-def test_a_trace_cut_short_is_still_verified(file: Path) -> None:
+def test_verify_accepts_truncated_trace(file: Path) -> None:
     file.write_bytes(file.read_bytes()[:-3])
     result = run("verify", file)
     assert result.exit_code == 0
-    assert "ends inside a record" in result.output
+    assert "the last record is truncated" in result.output
 
 
-def test_show_tells_the_story(file: Path) -> None:
+def test_show_prints_steps_and_applies_filters(file: Path) -> None:
     lines = run("show", file).output.splitlines()
-    story = "n1  hears from n2: vote granted · becomes leader in term 1 · writes entry 1"
+    story = "n1  receives from n2: vote granted · becomes leader in term 1 · appends entry 1"
     assert any(story in line for line in lines)
     assert any("cut off: n1" in line for line in lines)
-    why = "The reply answers a question this node no longer asks. (vote of 3 in term 1) [Raft 5.2]"
+    why = "The response is for a request that is no longer pending. (vote of 3 in term 1) [Raft 5.2]"
     assert any(line.endswith(why) for line in lines)
     some = run("show", file, "--node", "n2", "--count", "5").output.splitlines()
     assert len(some) == 5
@@ -94,7 +94,7 @@ def test_show_tells_the_story(file: Path) -> None:
     assert len(run("show", file, "--all").output.splitlines()) > 2 * len(lines)
 
 
-def test_export_writes_the_player_and_the_picture(file: Path) -> None:
+def test_export_writes_html_and_svg(file: Path) -> None:
     result = run("export", file, "--title", "a lesson")
     assert result.exit_code == 0
     assert "a lesson" in file.with_suffix(".html").read_text()
@@ -104,7 +104,7 @@ def test_export_writes_the_player_and_the_picture(file: Path) -> None:
     assert run("export", file, "-o", file / "impossible").exit_code == 2
 
 
-def test_the_traces_of_single_members_are_taken_together(tmp_path: Path, trace: Trace) -> None:
+def test_verify_merges_per_member_files(tmp_path: Path, trace: Trace) -> None:
     from tercet.core.trace import _frame
 
     files = []

@@ -1,9 +1,9 @@
-"""The shortest run to a wrong majority in a joint configuration, found by exhaustive search, in the player.
+"""Show a counterexample from the exhaustive search in the player.
 
-Planted is joint-single-majority: a joint configuration decides by a majority of all its voters. Two voters
-of three are to go; they elect one of themselves although the one that stays, a majority of the new
-configuration by itself, has long gone on. The search of the whole scope takes a quarter of a minute, so its
-run is kept here as data.
+The planted bug joint-single-majority makes a joint configuration decide by one majority of all its voters.
+Two of three voters are being removed. They elect one of themselves, although the remaining voter, a majority
+of the new configuration by itself, has already committed more entries. The search takes about 15 s, so its
+shortest run is stored here.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tercet.sim.model.exhaustive.scope import Move
 
 from .browser import PROGRAM, Browser
 
-RUN = (  # msgpack of the moves; ``tercet sim explore`` with the options in ``COMMAND`` finds them
+RUN = (  # the moves as msgpack, found by ``COMMAND``
     "npYBAcAAAMKWAAKaq1ZvdGVSZXF1ZXN0AQIBAADCwgAAAADClgABmalWb3RlUmVwbHkCAQHDwqAAAAAAwpYAApmtQXBwZW5kUmVxdWVz"
     "dAECAQAAkZQBAcQAAAAAAADClgABm6tBcHBlbmRSZXBseQIBAcMBAAAAoAAAAMKWBwHAAAHClgACma1BcHBlbmRSZXF1ZXN0AQIBAQGR"
     "lAECxAuTkpIBApIBAwDEAAEBAAAAwpYAAZurQXBwZW5kUmVwbHkCAQHDAgAAAKAAAADClgIBwAABwpYAApmtQXBwZW5kUmVxdWVzdAEC"
@@ -51,7 +51,7 @@ def history(replayed: Replayed) -> Trace:
     return read_trace(replayed.trace)
 
 
-def test_the_run_breaks_leader_completeness_and_only_with_the_bug(replayed: Replayed, history: Trace) -> None:
+def test_run_violates_leader_completeness_only_with_bug(replayed: Replayed, history: Trace) -> None:
     assert replayed.rule == "leader completeness"
     assert len(replayed.digests) == 14
     assert history.header.comment == COMMAND
@@ -60,7 +60,7 @@ def test_the_run_breaks_leader_completeness_and_only_with_the_bug(replayed: Repl
         assert verify(history.records).verdict == "valid"
 
 
-def test_every_message_that_arrives_was_sent(history: Trace) -> None:
+def test_every_received_message_was_sent(history: Trace) -> None:
     view = view_of(history)
     received = [step for step in view.steps if step.kind == "receive"]
     assert len(received) == 10
@@ -81,7 +81,7 @@ def page(tmp_path_factory: pytest.TempPathFactory, history: Trace) -> Iterator[B
 
 
 @needs_browser
-def test_the_end_shows_two_leaders_and_two_entries_in_one_place(page: Browser) -> None:
+def test_last_step_shows_two_leaders_and_conflicting_entries(page: Browser) -> None:
     page.press("End")
     nodes = "[...document.querySelectorAll('.node')].map(node => [node.dataset.node, node.dataset.role])"
     assert dict(page.evaluate(nodes)) == {"n1": "leader", "n2": "leader", "n3": "follower"}
@@ -96,12 +96,12 @@ def test_the_end_shows_two_leaders_and_two_entries_in_one_place(page: Browser) -
 
 
 @needs_browser
-def test_the_words_tell_the_change_the_wrong_vote_and_what_it_breaks(page: Browser) -> None:
+def test_event_list_shows_change_vote_and_violation(page: Browser) -> None:
     words = page.evaluate("document.getElementById('events').textContent")
     for part in (
         "remove n2, remove n3",
-        "counts with n1, jointly with n1, n2, n3",
-        "hears from n3: vote granted",
+        "voters: n1; joint with outgoing voters n1, n2, n3",
+        "receives from n3: vote granted",
         "leader completeness: the leader of term 2 lacks entry 4 of term 1, committed in term 1",
     ):
         assert part in words

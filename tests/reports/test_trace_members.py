@@ -1,4 +1,4 @@
-"""The player on members that come and go, snapshots, a handed-over lead, and refusals."""
+"""Tests for how the player shows membership changes, snapshots, leadership transfer and rejections."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def view(trace: Trace) -> View:
 
 
 def first(view: View, words: str) -> int:
-    """The first step that says so in its title, its details or its reasons."""
+    """Return the first step whose title, details or rejections contain ``words``."""
     for place, step in enumerate(view.steps):
         said = map(say, (step.title, *step.details, *(sentence for sentence, _ in step.refused)))
         if any(words in each for each in said):
             return place
-    raise AssertionError(f"nobody says {words!r}")
+    raise AssertionError(f"no step contains {words!r}")
 
 
 def seats(view: View, node: int) -> list[object]:
@@ -45,25 +45,25 @@ def seats(view: View, node: int) -> list[object]:
 # -- the view -------------------------------------------------------------------------------------
 
 
-def test_the_history_is_one_that_the_core_repeats(trace: Trace) -> None:
+def test_history_replays_through_core(trace: Trace) -> None:
     assert verify(trace.records).verdict == "valid"
 
 
-def test_a_member_is_outside_then_learns_then_votes(view: View) -> None:
+def test_new_member_becomes_learner_then_voter(view: View) -> None:
     assert [name for name, _ in view.nodes] == ["n1", "n2", "n3", "n4", "n5"]
     assert seats(view, 3) == [OUTSIDE, LEARNS, VOTES]
     assert seats(view, 4)[-1] == VOTES
     assert seats(view, 0) == [VOTES, OUTSIDE]
 
 
-def test_a_joint_configuration_begins_and_ends_at_every_member_that_lives_through_it(view: View) -> None:
+def test_members_enter_and_leave_joint_configuration(view: View) -> None:
     for node in (0, 1, 2, 3):
         joint = [step.change["joint"] for step in view.steps if step.node == node and "joint" in step.change]
         assert joint[-2:] == [1, 0], node
 
 
-def test_a_snapshot_replaces_the_beginning_of_a_log(view: View) -> None:
-    """Following the changes as the page does gives equal logs from each member's snapshot on."""
+def test_snapshot_replaces_log_prefix(view: View) -> None:
+    """Applying the deltas as the page does gives equal logs after each member's snapshot."""
     logs: dict[int, list[str]] = {node: [] for node in range(5)}
     bases = dict.fromkeys(range(5), 0)
     for step in view.steps:
@@ -84,7 +84,7 @@ def test_a_snapshot_replaces_the_beginning_of_a_log(view: View) -> None:
     assert logs[0] == whole[:-1]
 
 
-def test_everything_that_is_refused_says_why_and_where_that_is_written(view: View) -> None:
+def test_rejections_include_reason_and_source(view: View) -> None:
     said = {say(sentence).split(" (")[0]: source for step in view.steps for sentence, source in step.refused}
     for rule in (
         "append/no-match",  # an append
@@ -96,7 +96,7 @@ def test_everything_that_is_refused_says_why_and_where_that_is_written(view: Vie
         assert said[RULES[rule].sentence] == f"Raft {RULES[rule].source}"
 
 
-def test_what_was_asked_for_is_no_small_talk(view: View) -> None:
+def test_admin_events_are_visible_by_default(view: View) -> None:
     orders: list[StepView] = [
         step for step in view.steps if step.kind in ("transferleader", "snapshotready", "snapshotsent")
     ]
@@ -104,11 +104,11 @@ def test_what_was_asked_for_is_no_small_talk(view: View) -> None:
     assert all(step.weight >= 2 for step in orders)
 
 
-def test_the_still_picture_of_a_change_is_well_formed(trace: Trace, view: View) -> None:
-    picture = render_still(trace, first(view, "jointly with"))
+def test_svg_of_membership_change_is_well_formed(trace: Trace, view: View) -> None:
+    picture = render_still(trace, first(view, "joint with outgoing"))
     root = ElementTree.fromstring(picture)
     texts = ["".join(node.itertext()) for node in root.iter("{http://www.w3.org/2000/svg}text")]
-    assert {"joint", "joint no more", "no member", "not started"} <= set(texts)
+    assert {"joint", "left joint", "non-member", "not started"} <= set(texts)
 
 
 # -- in a browser ---------------------------------------------------------------------------------
@@ -146,23 +146,23 @@ def badges(page: Browser) -> dict[str, str]:
 
 
 @needs_browser
-def test_badges_tell_who_learns_who_is_no_member_and_who_is_joint(page: Browser, view: View) -> None:
+def test_badges_show_learner_non_member_and_joint(page: Browser, view: View) -> None:
     go(page, first(view, "is started with an empty disk") + 1)
-    assert badges(page) == {"n4": "no member"}
+    assert badges(page) == {"n4": "non-member"}
     go(page, first(view, "y=1"))
     assert badges(page) == {"n4": "learner"}
-    go(page, first(view, "jointly with"))
-    assert badges(page) == {"n4": "joint", "n5": "no member"}
+    go(page, first(view, "joint with outgoing"))
+    assert badges(page) == {"n4": "joint", "n5": "non-member"}
     go(page, len(view.steps) - 1)
-    assert badges(page) == {"n1": "no member"}
+    assert badges(page) == {"n1": "non-member"}
     words = "document.querySelector('[data-node=n5] .role').textContent"
     go(page, 0)
     assert page.evaluate(words) == "not started"
 
 
 @needs_browser
-def test_a_snapshot_is_one_cell_as_wide_as_the_entries_it_stands_for(page: Browser, view: View) -> None:
-    go(page, first(view, "loads the snapshot"))
+def test_snapshot_cell_spans_entries_it_replaces(page: Browser, view: View) -> None:
+    go(page, first(view, "replaces its log with the snapshot"))
     cells = "[...document.querySelectorAll('.cell.snapshot')]"
     found = page.evaluate(f"{cells}.map(cell => [cell.textContent, cell.offsetWidth])")
     assert [text for text, _ in found] == ["snapshot up to 6"] * 2
@@ -174,7 +174,7 @@ def test_a_snapshot_is_one_cell_as_wide_as_the_entries_it_stands_for(page: Brows
 
 @needs_browser
 @pytest.mark.parametrize("rule", ["append/no-match", "vote/leader-alive", "conf/pending", "read/no-leader"])
-def test_the_reason_of_a_refusal_stands_out_with_its_source(page: Browser, view: View, rule: str) -> None:
+def test_rejection_is_highlighted_with_source(page: Browser, view: View, rule: str) -> None:
     go(page, first(view, RULES[rule].sentence))
     why = page.evaluate("document.querySelector('#now .why').textContent")
     assert why.startswith(RULES[rule].sentence)
@@ -183,7 +183,7 @@ def test_the_reason_of_a_refusal_stands_out_with_its_source(page: Browser, view:
 
 
 @needs_browser
-def test_handing_over_is_drawn_and_named(page: Browser, view: View) -> None:
-    go(page, first(view, "campaign at once"))
+def test_leadership_transfer_is_drawn_and_labeled(page: Browser, view: View) -> None:
+    go(page, first(view, "TimeoutNow"))
     words = "[...document.querySelectorAll('.flight.transfer text')].map(t => t.textContent)"
-    assert page.evaluate(words) == ["lead!"]
+    assert page.evaluate(words) == ["transfer"]

@@ -1,4 +1,4 @@
-"""The trace player: what the page holds, and what a browser does with it."""
+"""Tests for the trace player: the view model, the page, and its behavior in a browser."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ SHIFT = 8
 # -- the view -------------------------------------------------------------------------------------
 
 
-def test_every_record_is_a_step_of_the_view(trace: Trace) -> None:
+def test_view_has_one_step_per_record(trace: Trace) -> None:
     view = view_of(trace)
     assert len(view.steps) == len(trace.records)
     assert [name for name, _ in view.nodes] == ["n1", "n2", "n3"]
     steps = sum(isinstance(record, Step) for record in trace.records)
-    assert say(dict(view.facts)["replay"]) == f"all {steps} steps equal"
+    assert say(dict(view.facts)["replay"]) == f"all {steps} steps match"
 
 
-def test_messages_leave_before_they_arrive_and_some_are_lost(trace: Trace) -> None:
+def test_messages_depart_before_arrival_and_some_are_lost(trace: Trace) -> None:
     view = view_of(trace)
     arrived = [flight for flight in view.flights if flight.arrived >= 0]
     assert all(flight.left < flight.arrived for flight in arrived)
@@ -42,7 +42,7 @@ def test_messages_leave_before_they_arrive_and_some_are_lost(trace: Trace) -> No
     assert [step.flight for step in received if step.flight < 0] == []
 
 
-def test_the_changes_of_the_view_add_up_to_equal_logs(trace: Trace) -> None:
+def test_view_deltas_produce_equal_logs(trace: Trace) -> None:
     logs: dict[int, list[str]] = {0: [], 1: [], 2: []}
     commits = {0: 0, 1: 0, 2: 0}
     for step in view_of(trace).steps:
@@ -55,7 +55,7 @@ def test_the_changes_of_the_view_add_up_to_equal_logs(trace: Trace) -> None:
     assert [commits[node] for node in (0, 1, 2)] == [7, 7, 7]
 
 
-def test_a_step_that_the_core_does_not_repeat_is_marked(trace: Trace) -> None:
+def test_diverging_step_is_marked(trace: Trace) -> None:
     place = next(at for at, record in enumerate(trace.records) if isinstance(record, Step))
     records = list(trace.records)
     records[place] = replace(records[place], digest=bytes(16))
@@ -69,7 +69,7 @@ def test_a_step_that_the_core_does_not_repeat_is_marked(trace: Trace) -> None:
 # -- the page -------------------------------------------------------------------------------------
 
 
-def test_the_page_is_self_contained_and_holds_the_trace(trace: Trace) -> None:
+def test_page_is_self_contained_and_embeds_trace(trace: Trace) -> None:
     page = render_player(trace, title="a <title> & more")
     assert "%%" not in page
     assert not re.search(r'(src|href)\s*=\s*"|@import|url\(|https?://(?!www\.w3\.org/2000/svg)', page)
@@ -79,18 +79,18 @@ def test_the_page_is_self_contained_and_holds_the_trace(trace: Trace) -> None:
     assert len(json.loads(data.group(1))["plays"][0]["view"]["steps"]) == len(trace.records)
 
 
-def test_text_in_a_trace_cannot_end_the_script(trace: Trace) -> None:
+def test_trace_text_cannot_close_script_element(trace: Trace) -> None:
     note = Note(0, 0, "other", "</script><script>alert(1)</script>")
     page = render_player(replace(trace, records=(*trace.records, note)))
     assert page.count("</script>") == 2
 
 
-def test_rendering_is_a_function_of_the_trace(trace: Trace) -> None:
+def test_rendering_is_deterministic(trace: Trace) -> None:
     assert render_player(trace) == render_player(trace)
     assert render_still(trace) == render_still(trace)
 
 
-def test_the_still_picture_is_well_formed_and_shows_the_election(trace: Trace) -> None:
+def test_svg_is_well_formed_and_shows_election(trace: Trace) -> None:
     picture = render_still(trace, title="one & two")
     root = ElementTree.fromstring(picture)
     texts = ["".join(node.itertext()) for node in root.iter("{http://www.w3.org/2000/svg}text")]
@@ -101,7 +101,7 @@ def test_the_still_picture_is_well_formed_and_shows_the_election(trace: Trace) -
     assert "⚡ cut off: n1" in "".join(ElementTree.fromstring(render_still(trace, fault)).itertext())
 
 
-def test_an_empty_trace_can_be_shown(trace: Trace) -> None:
+def test_empty_trace_renders(trace: Trace) -> None:
     nothing = replace(trace, records=())
     ElementTree.fromstring(render_still(nothing))
     assert "all 0 steps" not in render_player(nothing)
@@ -134,7 +134,7 @@ def roles(page: Browser) -> dict[str, str]:
 
 
 def choose(page: Browser, name: str, value: int, event: str = "change") -> None:
-    """Set a form's control as a hand would."""
+    """Set a form control and dispatch its event, as user input would."""
     page.evaluate(
         f"(control => {{ control.value = {value}; control.dispatchEvent(new Event('{event}')) }})"
         f"(document.getElementById('{name}'))"
@@ -145,14 +145,14 @@ def click(page: Browser, name: str) -> None:
     page.evaluate(f"document.getElementById('{name}').click()")
 
 
-#: All that is to be seen of the members, their logs and the messages.
+#: Serializes the visible state of the members, logs and messages.
 SEEN = """[...document.querySelectorAll('.node')].map(node => JSON.stringify(node.dataset)).join()
     + [...document.querySelectorAll('.flight')].map(flight => flight.outerHTML).join()
     + document.querySelector('.logs').innerHTML"""
 
 
 @needs_browser
-def test_stepping_changes_the_state_and_back_restores_it(page: Browser) -> None:
+def test_stepping_back_restores_previous_state(page: Browser) -> None:
     click(page, "first")
     assert roles(page) == {"n1": "follower", "n2": "down", "n3": "down"}
     seen = [page.evaluate(SEEN)]
@@ -169,7 +169,7 @@ def test_stepping_changes_the_state_and_back_restores_it(page: Browser) -> None:
 
 
 @needs_browser
-def test_the_end_shows_the_final_logs(page: Browser) -> None:
+def test_last_step_shows_final_logs(page: Browser) -> None:
     page.press("End")
     assert roles(page) == {"n1": "follower", "n2": "leader", "n3": "follower"}
     committed = "row.querySelectorAll('.cell.committed').length"
@@ -179,7 +179,7 @@ def test_the_end_shows_the_final_logs(page: Browser) -> None:
 
 
 @needs_browser
-def test_scrubbing_the_list_and_the_filter_move_the_same_cursor(page: Browser) -> None:
+def test_slider_event_list_and_filter_share_cursor(page: Browser) -> None:
     choose(page, "scrub", 20, "input")
     scrubbed = position(page)
     page.press("ArrowRight", SHIFT)
@@ -194,22 +194,22 @@ def test_scrubbing_the_list_and_the_filter_move_the_same_cursor(page: Browser) -
 
 
 @needs_browser
-def test_messages_are_drawn_under_way_and_refusals_explained(page: Browser) -> None:
+def test_in_flight_messages_and_rejections_are_shown(page: Browser) -> None:
     click(page, "first")
     for _ in range(3):
         page.press("ArrowRight")
     labels = page.evaluate("[...document.querySelectorAll('.flight text')].map(t => t.textContent)")
-    assert labels == ["pre-vote?", "pre-vote?"]
+    assert labels == ["PreVote", "PreVote"]
     words = page.evaluate("document.getElementById('events').textContent")
-    assert "The reply answers a question this node no longer asks." in words
+    assert "The response is for a request that is no longer pending." in words
 
 
 @needs_browser
-def test_playing_moves_on_by_itself_and_pauses(page: Browser) -> None:
+def test_playback_advances_and_pauses(page: Browser) -> None:
     click(page, "first")
     choose(page, "speed", 16)
     page.press(" ")
-    # Pauses in the page itself: who asks from outside may come when it has reached its end, and begin anew.
+    # Pause from inside the page: a click sent by the test could arrive after the end and restart playback.
     page.evaluate("""new Promise(paused => (function look() {
         if (Number(document.body.dataset.step) <= 20) return setTimeout(look);
         document.getElementById("play").click();
@@ -219,7 +219,7 @@ def test_playing_moves_on_by_itself_and_pauses(page: Browser) -> None:
 
 
 @needs_browser
-def test_light_and_dark_differ(page: Browser) -> None:
+def test_theme_button_toggles_background(page: Browser) -> None:
     background = "getComputedStyle(document.body).backgroundColor"
     before = page.evaluate(background)
     click(page, "theme")

@@ -1,4 +1,4 @@
-"""Other futures: of lessons, simulated clusters and recordings, by the local program and in the page."""
+"""Tests for what-if branches of lessons, simulations and recordings, in the local server and the page."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def ask(trace: Trace, *turns: tuple[int, str]) -> Trace:
 
 
 def elected(records: tuple[Record, ...]) -> list[int]:
-    """Who became leader, in that order."""
+    """Return the nodes that became leader, in order."""
     told = [(step.node, step.effects.soft_state) for step in records if isinstance(step, Step)]
     return [node for node, state in told if state and state.role == Role.LEADER]
 
 
-def test_every_future_of_every_step_is_one_that_the_core_repeats(trace: Trace) -> None:
+def test_branch_from_any_step_replays_through_core(trace: Trace) -> None:
     for at in range(2, len(trace.records), 37):
         after = ask(trace, (at, "go 10"))
         assert after.records[: at + 1] == trace.records[: at + 1]
@@ -44,7 +44,7 @@ def test_every_future_of_every_step_is_one_that_the_core_repeats(trace: Trace) -
         assert verify(after.records).mismatches == ()
 
 
-def test_a_trace_of_the_shipped_drivers_can_be_gone_on_from() -> None:
+def test_simulator_trace_can_be_branched() -> None:
     chunks: list[bytes] = []
     load.run(4, schedule=(), seconds=1.0, trace=chunks.append)
     trace = read_trace(b"".join(chunks))
@@ -54,15 +54,15 @@ def test_a_trace_of_the_shipped_drivers_can_be_gone_on_from() -> None:
     assert elected(after.records[len(trace.records) :])
 
 
-def test_a_chain_of_turns_goes_on_from_its_own_future(trace: Trace) -> None:
+def test_chained_branch_continues_previous_branch(trace: Trace) -> None:
     once = ask(trace, (60, "crash n1, go 5"))
     twice = ask(trace, (60, "crash n1, go 5"), (len(once.records) - 1, "restart n1, go 5"))
     assert twice.records[: len(once.records)] == once.records
     assert verify(twice.records).verdict == "valid"
 
 
-def test_without_a_rule_the_property_that_breaks_is_named() -> None:
-    """The first play of lesson "durable" is safe; with one rule less the same accident elects two leaders."""
+def test_disabled_rule_reports_violated_property() -> None:
+    """The first run of the lesson "durable" is safe. With one rule disabled, it elects two leaders."""
     played = play_lesson(load_lesson("durable"))
     start = 2  # three members have started
     story = "disk hold 2, campaign 1, deliver 1->2, deliver 2->1, crash 2, restart 2"
@@ -78,24 +78,24 @@ def test_without_a_rule_the_property_that_breaks_is_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("turn", "complaint"),
+    ("turn", "message"),
     [
         (Branch(10**6, ("go 1",)), "there is no record 1000000"),
-        (Branch(50, ("explode n1",)), "no command is called 'explode'"),
-        (Branch(50, ("without mercy",)), "no rule is called 'mercy'; there are: one vote in a term"),
+        (Branch(50, ("explode n1",)), "unknown command 'explode'"),
+        (Branch(50, ("without mercy",)), "unknown rule 'mercy'; valid rules: one vote in a term"),
         (Branch(50, ("go 1000000",)), "need 0 to 10000 times"),
     ],
 )
-def test_what_cannot_be_is_answered_in_words(trace: Trace, turn: Branch, complaint: str) -> None:
-    assert complaint in answer(trace, Question((turn,))).problem
+def test_invalid_branch_returns_error_message(trace: Trace, turn: Branch, message: str) -> None:
+    assert message in answer(trace, Question((turn,))).problem
 
 
-def test_a_recording_without_its_beginning_says_what_to_do(trace: Trace) -> None:
+def test_trace_without_start_records_suggests_trace_flag(trace: Trace) -> None:
     late = replace(trace, records=trace.records[10:])
     assert "start members with --trace" in answer(late, Question((Branch(20, ("go 1",)),))).problem
 
 
-# -- the local program ------------------------------------------------------------------------------
+# -- the local server -------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -116,17 +116,17 @@ def post(served: PlayerServer, body: bytes, **headers: str) -> bytes:
         return found
 
 
-def test_the_local_program_answers_its_own_page_only(served: PlayerServer) -> None:
+def test_server_rejects_foreign_and_malformed_requests(served: PlayerServer) -> None:
     question = json.dumps({"play": "trace", "turns": [{"at": 50, "do": ["go 3"]}]}).encode()
     assert "view" in json.loads(post(served, question))
-    assert "no question" in json.loads(post(served, b"{"))["problem"]
+    assert "invalid request" in json.loads(post(served, b"{"))["problem"]
     for headers in ({"Host": "elsewhere.example"}, {"Origin": "null"}, {"Content-Type": "text/plain"}):
         with pytest.raises(urllib.error.HTTPError):
             post(served, question, **headers)
 
 
 @pytest.mark.skipif(PROGRAM is None, reason="needs chromium")
-def test_a_click_shows_both_futures_side_by_side(served: PlayerServer, tmp_path: Path) -> None:
+def test_click_shows_both_branches_side_by_side(served: PlayerServer, tmp_path: Path) -> None:
     with Browser(tmp_path) as page:
         page.open(served.address)
         page.press("ArrowRight")

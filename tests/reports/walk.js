@@ -1,4 +1,4 @@
-/* Go through every stop of every play of the page; returns how many there were, and what could not be read where. */
+/* Visit every stop of every play. Return the number of stops and the layout problems found. */
 ((look) => {
   const found = [];
   let stops = 0;

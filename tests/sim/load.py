@@ -1,4 +1,4 @@
-"""A small experiment: clients that put and get. Run as a program it prints the digests of seeds."""
+"""A minimal put/get workload. As a script, it prints the digest of each seed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tercet.sim.run import ClientContext, Result, run_simulation
 
 
 class Load:
-    """Counts what it asks and what was answered."""
+    """Counts invoked and completed operations."""
 
     def __init__(self, per_second: int = 20) -> None:
         self.operations = 0
@@ -35,7 +35,7 @@ class Load:
 
 
 def run(seed: int, **options: object) -> tuple[Result, Load]:
-    """Run one seed; the options are those of ``run_simulation``."""
+    """Run one seed. ``options`` go to ``run_simulation``."""
     load = Load()
     return run_simulation(seed, load, **{"seconds": 6.0, **options}), load  # type: ignore[arg-type]
 

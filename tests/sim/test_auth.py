@@ -1,5 +1,4 @@
-"""Authentication in whole simulated clusters: members that lag while it is turned on (bug zoo
-auth-off-after-restart)."""
+"""Authentication in simulated clusters, including lagging members (planted bug auth-off-after-restart)."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ Test = Callable[[SimWorld, Cluster], Awaitable[None]]
 
 
 def in_cluster(test: Test, seed: int, **options: Any) -> SimWorld:
-    """Run a test beside three members in a simulated world."""
+    """Run a test against three members in a simulated world."""
     sim = SimWorld(seed, ())
     cluster = Cluster(sim, 3, options={"bcrypt_cost": 4, **options})
 
@@ -39,13 +38,13 @@ def in_cluster(test: Test, seed: int, **options: Any) -> SimWorld:
 
 
 async def ask(client: RpcClient, method: str, request: Any) -> Any:
-    """Any unary call."""
+    """Make a unary call."""
     path = f"/etcdserverpb.{method}"
     return await client.call(path, request, METHODS[path].response.FromString)
 
 
 async def make_users(client: RpcClient) -> None:
-    """Root and alice, who may do everything below a/."""
+    """Create root, and alice with full access to a/."""
     for name in ("root", "alice"):
         await ask(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=f"{name}'s"))
     await ask(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
@@ -57,15 +56,15 @@ async def make_users(client: RpcClient) -> None:
 
 
 def user(sim: SimWorld, host: str, name: str, *endpoints: str) -> RpcClient:
-    """A client of a user, which logs in by itself when its token is no good."""
+    """Return a client for a user that logs in again whenever its token is invalid."""
     sim.host(host)
     return open_client(sim.world_for(host), endpoints, login=(name, f"{name}'s"))
 
 
 async def hashes(sim: SimWorld, cluster: Cluster) -> list[int]:
-    """Every member's hash over all that is replicated, once all have applied the same."""
+    """Return each member's hash of its replicated state, once all have the same applied index."""
     async with user(sim, "h", "root", *cluster.endpoints) as root:
-        await root.log_in()  # an entry of its own: once, so that the log stands still
+        await root.log_in()  # a login appends an entry; log in once so that the log stays idle
         tokens = [root.metadata] * len(cluster.endpoints)
         for _ in range(100):
             found: list[tuple[int, int]] = []
@@ -73,20 +72,18 @@ async def hashes(sim: SimWorld, cluster: Cluster) -> list[int]:
                 async with user(sim, f"h{number}", "root", endpoint) as client:
                     client.metadata = tokens[number]
                     await client.get(b"a/x")
-                    tokens[number] = client.metadata  # another one: a snapshot had taken it past that entry
+                    tokens[number] = client.metadata  # may be new, if a snapshot skipped the login entry
                     answer = await ask(client, "Maintenance/Hash", rpc.HashRequest())
                     found.append(((await client.status()).raft_applied_index, answer.hash))
             if len({applied for applied, _ in found}) == 1:
                 return [number for _, number in found]
             await sim.sleep(0.2)
-    raise AssertionError(f"the members do not come together: {found}")
+    raise AssertionError(f"members did not converge: {found}")
 
 
 @pytest.mark.parametrize("snapshot_count", [100_000, 10])
 @pytest.mark.parametrize("seed", [1, 2])
-def test_members_agree_when_authentication_was_turned_on_while_one_lagged(
-    seed: int, snapshot_count: int
-) -> None:
+def test_members_converge_when_auth_is_enabled_while_one_lags(seed: int, snapshot_count: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         lagging = next(name for name in cluster.names if name != cluster.leader())
         others = [f"http://{name}:2379" for name in cluster.names if name != lagging]
@@ -119,7 +116,7 @@ def test_members_agree_when_authentication_was_turned_on_while_one_lagged(
 
 
 async def change_something(client: RpcClient, rng: random.Random) -> None:
-    """One change of users or roles; refusals are as good as changes."""
+    """Make a random change to users or roles, ignoring rejections."""
     name, role = rng.choice(["alice", "bob", "carol"]), rng.choice(["a", "b"])
     grant = rpc.AuthRoleGrantPermissionRequest(name=role)
     grant.perm.permType, grant.perm.key = rng.choice([0, 1, 2]), b"a/x"  # type: ignore[assignment]
@@ -140,7 +137,7 @@ async def change_something(client: RpcClient, rng: random.Random) -> None:
 
 
 async def write_as(sim: SimWorld, cluster: Cluster, name: str, done: trio.Event) -> None:
-    """Put and get as a user, whatever comes of it."""
+    """Put and get as a user, ignoring errors."""
     async with user(sim, f"w-{name}", name, *cluster.endpoints) as client:
         while not done.is_set():
             with suppress(TercetError):
@@ -153,7 +150,7 @@ async def write_as(sim: SimWorld, cluster: Cluster, name: str, done: trio.Event)
 
 
 @pytest.mark.parametrize("seed", [11, 12, 13])
-def test_members_agree_after_crashes_while_users_and_roles_change(seed: int) -> None:
+def test_members_converge_after_crashes_during_user_and_role_changes(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         rng = random.Random(f"{seed}/auth-changes")
         done = trio.Event()
@@ -176,7 +173,7 @@ def test_members_agree_after_crashes_while_users_and_roles_change(seed: int) -> 
                 await sim.sleep(0.1)
             done.set()
         async with user(sim, "c3", "root", *cluster.endpoints) as root:
-            with suppress(RpcError):  # off: then there are no tokens, and everybody may
+            with suppress(RpcError):  # fails if auth is disabled, in which case no token is needed
                 await root.log_in()
             await ask(root, "Auth/AuthEnable", rpc.AuthEnableRequest())
         assert len(set(await hashes(sim, cluster))) == 1
@@ -184,7 +181,7 @@ def test_members_agree_after_crashes_while_users_and_roles_change(seed: int) -> 
     in_cluster(test, seed, snapshot_count=50)
 
 
-def test_a_token_of_one_member_is_good_on_all_at_once() -> None:
+def test_token_is_immediately_valid_on_all_members() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:
             await make_users(client)
@@ -203,7 +200,7 @@ def test_a_token_of_one_member_is_good_on_all_at_once() -> None:
     in_cluster(test, 3)
 
 
-def test_the_same_seed_draws_the_same_tokens_and_hashes() -> None:
+def test_same_seed_gives_same_tokens_and_digest() -> None:
     def run() -> tuple[str, ...]:
         tokens: list[str] = []
 

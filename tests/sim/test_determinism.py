@@ -1,4 +1,4 @@
-"""One seed, one run: in this process, in others, after other runs, under any hash seed."""
+"""A seed determines a run across processes, earlier runs and hash seeds."""
 
 from __future__ import annotations
 
@@ -27,25 +27,25 @@ def here() -> dict[int, str]:
     return {seed: toy.digest(seed) for seed in SEEDS}
 
 
-def test_a_second_run_in_the_same_process_is_the_same(here: dict[int, str]) -> None:
+def test_rerun_in_same_process_has_same_digest(here: dict[int, str]) -> None:
     assert {seed: toy.digest(seed) for seed in reversed(SEEDS)} == here
 
 
 @pytest.mark.parametrize("hash_seed", ["0", "1", "4242"])
-def test_another_process_with_another_hash_seed_runs_the_same(here: dict[int, str], hash_seed: str) -> None:
+def test_digest_is_independent_of_process_and_hash_seed(here: dict[int, str], hash_seed: str) -> None:
     assert _in_a_process(hash_seed, SEEDS[::-1]) == here
 
 
-def test_different_seeds_run_differently(here: dict[int, str]) -> None:
+def test_different_seeds_have_different_digests(here: dict[int, str]) -> None:
     assert len(set(here.values())) == len(SEEDS)
 
 
-def test_the_full_log_changes_nothing(here: dict[int, str]) -> None:
+def test_full_log_does_not_change_digest(here: dict[int, str]) -> None:
     assert toy.digest(7, full_log=True) == here[7]
 
 
-def test_signals_that_come_meanwhile_change_nothing(here: dict[int, str]) -> None:
-    """Trio would run a task of its own for each: the timer that watches users' machines did that."""
+def test_signals_do_not_change_digest(here: dict[int, str]) -> None:
+    """Regression test: each timer signal used to wake an internal Trio task."""
     came = []
     before = signal.signal(signal.SIGALRM, lambda *_: came.append(1))
     signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)

@@ -1,4 +1,4 @@
-"""A member that goes on with a snapshot does not keep the state before it."""
+"""Installing a snapshot frees the previous state machine."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tercet.sim.faults.catalog import Fault
 from .load import run
 
 
-def test_a_replaced_state_goes_without_the_collector(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Which is off in the simulated world, and does not look at what was loaded in the real one."""
+def test_replaced_state_is_freed_without_garbage_collection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cycle collector is disabled in simulation, and skips the frozen startup state in production."""
     kept: list[bool] = []
     right = CoreLoop._install
 

@@ -1,4 +1,4 @@
-"""The whole cluster in the simulator."""
+"""Full-cluster simulation runs and the ``tercet sim run`` command."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tercet.sim.world.world import SimWorld
 from . import load
 
 
-def test_three_members_serve_and_agree_without_faults() -> None:
+def test_three_members_serve_and_converge_without_faults() -> None:
     result, clients = load.run(1, schedule=())
     assert result.problems == []
     assert result.operations == clients.answered > 300
@@ -32,7 +32,7 @@ def test_three_members_serve_and_agree_without_faults() -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 5])
-def test_clusters_of_other_sizes_run_too(nodes: int) -> None:
+def test_other_cluster_sizes_survive_a_power_cut(nodes: int) -> None:
     schedule = (Fault(1000, "power-cut", 1000, ("n1",)),)
     result, clients = load.run(2, nodes=nodes, schedule=schedule)
     assert result.problems == []
@@ -40,7 +40,7 @@ def test_clusters_of_other_sizes_run_too(nodes: int) -> None:
     assert clients.answered > 100
 
 
-def test_the_cluster_survives_drawn_faults_and_runs_alike_in_every_process() -> None:
+def test_runs_with_random_faults_pass_and_reproduce_across_processes() -> None:
     seeds = (11, 12, 13)
     here = []
     for seed in seeds:
@@ -54,7 +54,7 @@ def test_the_cluster_survives_drawn_faults_and_runs_alike_in_every_process() -> 
     assert there.stdout.split()[::-1] == here
 
 
-def test_an_acknowledged_write_survives_when_all_lose_power_at_once() -> None:
+def test_acknowledged_writes_survive_power_loss_on_all_members() -> None:
     schedule = (Fault(2000, "power-cut-all", 1000), Fault(4000, "power-cut-all", 500))
     result, clients = load.run(3, schedule=schedule)
     assert result.problems == []
@@ -62,7 +62,7 @@ def test_an_acknowledged_write_survives_when_all_lose_power_at_once() -> None:
     assert clients.answered > 100
 
 
-def test_a_run_can_record_a_trace_that_the_core_confirms() -> None:
+def test_recorded_trace_verifies() -> None:
     parts: list[bytes] = []
     schedule = (Fault(1500, "kill", 500, ("leader",)), Fault(3000, "isolate-leader", 1500, ("leader",)))
     plain, _ = load.run(4, schedule=schedule)
@@ -77,7 +77,7 @@ def test_a_run_can_record_a_trace_that_the_core_confirms() -> None:
     assert kinds == {"fault", "heal"}
 
 
-def test_a_member_that_ends_with_an_exception_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_exception_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     original: Callable[..., Any] = Node._turn
 
     def turn(self: Any) -> None:
@@ -90,7 +90,7 @@ def test_a_member_that_ends_with_an_exception_is_a_problem(monkeypatch: pytest.M
     assert any("ZeroDivisionError: planted" in problem for problem in result.problems)
 
 
-def test_a_cluster_that_does_not_serve_after_healing_is_a_problem() -> None:
+def test_unavailability_after_healing_is_reported() -> None:
     class Sabotage(load.Load):
         def cut(self, sim: SimWorld) -> bool:
             for link in sim.network.links(["n2"], ["n1", "n3"]):
@@ -104,7 +104,7 @@ def test_a_cluster_that_does_not_serve_after_healing_is_a_problem() -> None:
             await super().client(setting)
 
     result = run_simulation(6, Sabotage(), seconds=2.0, schedule=())
-    assert any("after healing: does not serve: n2" in problem for problem in result.problems)
+    assert any("after healing: members unavailable: n2" in problem for problem in result.problems)
 
 
 class _Harness:
@@ -129,7 +129,7 @@ def _invoke(*arguments: str, verdict: str = "valid") -> Any:
     return CliRunner().invoke(make_sim_group(_Harness(verdict)), ["run", "--seconds", "1", *arguments])
 
 
-def test_a_schedule_that_was_drawn_is_written_and_played_again(tmp_path: Path) -> None:
+def test_written_schedule_replays_with_same_digest(tmp_path: Path) -> None:
     file = tmp_path / "faults.json"
     drawn = _invoke("--seed", "3", "--json", "--write-schedule", str(file))
     again = _invoke("--seed", "3", "--json", "--schedule", str(file))
@@ -140,7 +140,7 @@ def test_a_schedule_that_was_drawn_is_written_and_played_again(tmp_path: Path) -
     assert _invoke("--seeds", "1..2", "--write-schedule", str(file)).exit_code == 2
 
 
-def test_the_command_prints_one_object_a_seed() -> None:
+def test_command_prints_one_json_object_per_seed() -> None:
     found = _invoke("--seeds", "1..2", "--faults", "none", "--json", "--mutation", "commit-old-term")
     assert found.exit_code == 0, found.output
     rows = [msgspec.json.decode(line) for line in found.stdout.splitlines()]
@@ -150,14 +150,14 @@ def test_the_command_prints_one_object_a_seed() -> None:
 
 
 @pytest.mark.parametrize(("verdict", "code"), [("invalid", 1), ("unknown", 2)])
-def test_the_exit_code_is_the_verdict(verdict: str, code: int) -> None:
+def test_exit_code_reflects_verdict(verdict: str, code: int) -> None:
     found = _invoke("--seed", "1", "--faults", "kill", verdict=verdict)
     assert found.exit_code == code
     assert f"seed 1  {verdict}" in found.stdout
     assert "because" in found.stdout
 
 
-def test_without_a_seed_one_is_drawn_and_printed() -> None:
+def test_seed_is_random_and_printed_by_default() -> None:
     first, second = (_invoke("--faults", "none").stdout.split()[1] for _ in range(2))
     assert first != second
 
@@ -181,17 +181,17 @@ def test_a_question_mark_lists_the_faults() -> None:
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (("--seed", "1", "--seeds", "1..2"), "give --seed or --seeds"),
+        (("--seed", "1", "--seeds", "1..2"), "--seed and --seeds are mutually exclusive"),
         (("--seeds", "2..1"), "need N <= M"),
-        (("--seeds", "1-3"), "need N..M, or one number, got '1-3'"),
-        (("--faults", "rain"), "no fault is called 'rain'"),
+        (("--seeds", "1-3"), "expected N..M or a single number, got '1-3'"),
+        (("--faults", "rain"), "unknown fault 'rain'"),
         (("--faults", "crahs"), "did you mean crash?"),
         (("--faults", "kil"), "did you mean kill?"),
         (("--mutation", "B99"), "no mutation B99"),
-        (("--seeds", "1..2", "--trace", "x"), "--trace records one seed"),
+        (("--seeds", "1..2", "--trace", "x"), "--trace requires a single seed"),
     ],
 )
-def test_wrong_options_are_explained(arguments: tuple[str, ...], text: str) -> None:
+def test_invalid_options_are_explained(arguments: tuple[str, ...], text: str) -> None:
     found = _invoke(*arguments)
     assert found.exit_code == 2
     assert text in found.output

@@ -1,7 +1,7 @@
-"""A small Trio application under every fault, for the determinism tests. Run as a program it prints digests.
+"""A small Trio application with many faults, for determinism tests. As a script, it prints digests.
 
-Three servers echo what they get and write it to disk; each also talks to the next one, with timeouts and
-timers. The chaos task breaks everything that can be broken.
+Three servers echo their input and write it to disk. Each is also a client of the others, using timeouts and
+timers. A nemesis task injects network, clock, disk and process faults.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ async def chaos(sim: SimWorld) -> int:
     network = sim.network
     await sim.sleep(0.5)
     for link in network.links(NAMES, NAMES):
-        link.loss, link.chunk_rate = 0.02, 0.3
+        link.loss, link.split_rate = 0.02, 0.3
     network.links(["a"], ["b"])[0].cut += 1
     sim.host("a").clock.set_rate(1_040_000)
     await sim.sleep(0.7)

@@ -1,17 +1,18 @@
-"""etcd's own end-to-end suite against this project: one command, one table.
+"""Run etcd's upstream end-to-end suite against Tercet and print a table of results.
 
-    python tests/upstream/suite.py                         our server, Debian's etcdctl
-    python tests/upstream/suite.py --ctl ours              both ours
-    python tests/upstream/suite.py --server real --ctl ours    judges the command line alone
+    python tests/upstream/suite.py                             Tercet, Debian's etcdctl
+    python tests/upstream/suite.py --ctl ours                  Tercet, tercetctl
+    python tests/upstream/suite.py --server real --ctl ours    etcd, tercetctl
     python tests/upstream/suite.py --run 'TestCtlV3Put.*' --verbose
 
-Debian packages the sources of etcd 3.4.23 with its tests (``golang-etcd-server-dev``; the compiler is
-``golang-go``). The suite starts ``etcd`` and ``etcdctl`` from a folder; here that folder holds wrappers that
-``exec`` what is to be tested. Each test runs in a process and, where the machine allows it, in a network
-namespace of its own, so that a test that hangs or leaves something behind cannot harm the next, and several
-may run at once.
-The suite is compiled as Debian ships it, but that a test may take more than its 15 s.
-``expected.json`` lists the tests that need not pass, each with its reason.
+Debian packages the sources and tests of etcd 3.4.23 (``golang-etcd-server-dev``; the compiler is
+``golang-go``). The suite starts ``etcd`` and ``etcdctl`` from a directory, which here contains wrappers that
+``exec`` the programs under test. Each test runs in a separate process and, if the host allows it, a separate
+network namespace. A test that hangs or leaks processes therefore cannot affect the next one, and tests can
+run in parallel.
+
+The only change to the suite is a longer timeout than its 15 s per test. ``expected.json`` lists the tests
+that are allowed to fail, with reasons.
 """
 
 from __future__ import annotations
@@ -33,21 +34,21 @@ from pathlib import Path
 __all__ = ["Outcome", "Suite", "available", "expected_failures"]
 
 SOURCES = Path("/usr/share/gocode/src/go.etcd.io/etcd/tests/e2e")
-VERSION = "3.4.23"  # the suite looks for its own version in /metrics
+VERSION = "3.4.23"  # the suite expects this version in /metrics
 PACKAGES = "golang-go golang-etcd-server-dev etcd-server etcd-client"
-#: Debian's own compiler, which these sources are built with, whatever Go comes first on the PATH.
+#: Use Debian's compiler for Debian's sources, regardless of which Go is first on the PATH.
 GO = Path("/usr/lib/go/bin/go")
-#: Where the suite says how long a test may take, what, and what is said instead.
+#: The patch that extends the per-test timeout: file, original expression, replacement.
 HURRIED = ("ctl_v3_test.go", "2*cx.dialTimeout + time.Second", "2*cx.dialTimeout + 90*time.Second")
 MOST_OUTPUT_LINES = 25
-#: Ways to a network and processes of one's own: as root, and with a user namespace where that is allowed.
+#: Commands that create network and PID namespaces: as root, or through a user namespace.
 ISOLATE = ("unshare", "-n", "-p", "-f", "--kill-child", "--mount-proc")
 ISOLATE_WITHOUT_ROOT = (*ISOLATE, "-r")
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How one test ended: ``pass``, ``fail``, ``skip`` or ``timeout``; with what it printed."""
+    """The result of one test (``pass``, ``fail``, ``skip`` or ``timeout``) and its output."""
 
     test: str
     verdict: str
@@ -56,7 +57,7 @@ class Outcome:
 
 
 def expected_failures(server: str = "ours", ctl: str = "real") -> dict[str, str]:
-    """Tests that need not pass, with the reason: by either of our programs, where it is tried."""
+    """Return the tests that may fail with the selected server and client, with the reasons."""
     path = Path(__file__).with_name("expected.json")
     listed: dict[str, dict[str, str]] = json.loads(path.read_text())
     found = dict(listed["tercet"] if server == "ours" else {})
@@ -64,19 +65,19 @@ def expected_failures(server: str = "ours", ctl: str = "real") -> dict[str, str]
 
 
 def available() -> bool:
-    """Whether Debian's sources of the suite and the compiler for them are installed."""
+    """Return whether Debian's suite sources and Go compiler are installed."""
     return SOURCES.is_dir() and GO.is_file()
 
 
 class Suite:
-    """The compiled suite and the programs it is pointed at; use as a context manager.
+    """The compiled suite and the programs under test. Use it as a context manager.
 
     Args:
         server: ``ours`` or ``real``.
         ctl: ``ours`` or ``real``.
 
     Raises:
-        FileNotFoundError: a Debian package is missing; the message names what to install.
+        FileNotFoundError: A Debian package is missing. The message lists the packages to install.
     """
 
     def __init__(self, server: str = "ours", ctl: str = "real") -> None:
@@ -88,7 +89,7 @@ class Suite:
         self._binary = folder / "e2e.test"
         self._programs = folder / "bin"
         self._programs.mkdir()
-        #: How a test gets a network of its own; (): this machine has no way, and tests run one at a time.
+        #: Command prefix that isolates a test; empty if unsupported, in which case tests run serially.
         self.isolation = next(filter(_works, (ISOLATE, ISOLATE_WITHOUT_ROOT)), ())
         ours = Path(sys.executable).parent
         if server == "ours":
@@ -112,16 +113,16 @@ class Suite:
             raise FileNotFoundError(f"{program} is not installed")
         wrapper = self._programs / name
         exports = "".join(f"export {key}={value}\n" for key, value in environment.items())
-        # Compiled modules are kept: the tests begin a thousand processes.
+        # Allow bytecode caching, because the suite starts about 1,000 processes.
         wrapper.write_text(f'#!/bin/sh\nunset PYTHONDONTWRITEBYTECODE\n{exports}exec {program} "$@"\n')
         wrapper.chmod(0o755)
 
     def _compile(self) -> None:
-        """Compile the suite as it is, but for the 15 s that it gives a test: slowness is no failure."""
+        """Compile the suite with a longer timeout than its 15 s per test, so that a slow host passes."""
         patient, replaced = self._binary.with_name("patient_test.go"), self._binary.with_name("overlay.json")
         text = (SOURCES / HURRIED[0]).read_text()
         if HURRIED[1] not in text:
-            raise FileNotFoundError(f"{HURRIED[0]} is not that of etcd {VERSION}")
+            raise FileNotFoundError(f"{HURRIED[0]} does not match etcd {VERSION}")
         patient.write_text(text.replace(HURRIED[1], HURRIED[2]))
         replaced.write_text(json.dumps({"Replace": {str(SOURCES / HURRIED[0]): str(patient)}}))
         environment = {
@@ -131,14 +132,14 @@ class Suite:
         subprocess.run(command, cwd=SOURCES, env=environment, check=True)
 
     def names(self, pattern: str = ".") -> list[str]:
-        """The tests whose names match, in the suite's order."""
+        """Return the test names that match ``pattern``, in suite order."""
         listed = subprocess.run(
             [self._binary, "-test.list", "."], cwd=SOURCES, capture_output=True, text=True, check=True
         ).stdout.split()
         return [name for name in listed if name.startswith("Test") and re.search(pattern, name)]
 
     def run(self, test: str, seconds: float = 240.0) -> Outcome:
-        """Run one test, at most so long."""
+        """Run one test with a timeout of ``seconds``."""
         script = (
             f"exec {self._binary} -test.v -test.run '^{test}$' "
             f"-test.timeout {int(seconds)}s -bin-dir {self._programs}"
@@ -163,26 +164,27 @@ class Suite:
             return Outcome(test, "timeout", spent, output)
         if f"--- SKIP: {test}" in output:
             return Outcome(test, "skip", spent, output)
-        # What the suite says after that is about its own goroutines.
+        # Ignore a failure after PASS: it concerns the suite's own goroutines.
         passed = finished.returncode == 0 or f"--- PASS: {test} " in output
         return Outcome(test, "pass" if passed else "fail", spent, output)
 
     def run_all(self, names: list[str], jobs: int) -> Iterator[Outcome]:
-        """Run the tests, several at once; outcomes come in the order of ``names``."""
+        """Run tests in parallel and yield their results in the order of ``names``."""
         with ThreadPoolExecutor(jobs if self.isolation else 1) as pool:
             yield from pool.map(self.run, names)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        description="Run etcd 3.4.23's own end-to-end suite.", epilog=f"Needs, on Debian: {PACKAGES}"
+        description="Run the upstream end-to-end suite of etcd 3.4.23.",
+        epilog=f"Required Debian packages: {PACKAGES}",
     )
-    parser.add_argument("--server", choices=("ours", "real"), default="ours", help="which etcd (ours)")
-    parser.add_argument("--ctl", choices=("ours", "real"), default="real", help="which etcdctl (real)")
-    parser.add_argument("--run", default=".", metavar="REGEX", help="only tests whose names match")
-    parser.add_argument("--jobs", type=int, default=2, help="tests at once (2)")
-    parser.add_argument("--verbose", action="store_true", help="print the end of what failing tests said")
-    parser.add_argument("--json", action="store_true", help="one object a line instead of the table")
+    parser.add_argument("--server", choices=("ours", "real"), default="ours", help="server (default: ours)")
+    parser.add_argument("--ctl", choices=("ours", "real"), default="real", help="client (default: real)")
+    parser.add_argument("--run", default=".", metavar="REGEX", help="run only tests whose names match")
+    parser.add_argument("--jobs", type=int, default=2, help="number of parallel tests (default: 2)")
+    parser.add_argument("--verbose", action="store_true", help="print the last output lines of failed tests")
+    parser.add_argument("--json", action="store_true", help="print JSON lines instead of a table")
     arguments = parser.parse_args()
     reasons = expected_failures(arguments.server, arguments.ctl)
     counts: dict[str, int] = {}
@@ -196,7 +198,7 @@ def main() -> int:
             _show(outcome, reason, as_json=arguments.json, verbose=arguments.verbose)
     if not arguments.json:
         print(", ".join(f"{count} {verdict}" for verdict, count in sorted(counts.items())))
-        print(f"{len(surprises)} without a listed reason{': ' if surprises else ''}{' '.join(surprises)}")
+        print(f"{len(surprises)} unexpected failures{': ' if surprises else ''}{' '.join(surprises)}")
     return 1 if surprises else 0
 
 

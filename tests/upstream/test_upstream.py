@@ -1,4 +1,4 @@
-"""A representative part of etcd's own end-to-end suite; ``suite.py`` runs all of it."""
+"""Run a representative subset of etcd's upstream end-to-end suite. ``suite.py`` runs all of it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from ..conftest import missing_program
 from .suite import PACKAGES, Suite, available, expected_failures
 
-#: One of each family: key-value, TLS, auth, tokens, leases, membership, maintenance, watches, peers, gateway,
+#: One test per area: key-value, TLS, auth, tokens, leases, membership, maintenance, watches, peers, gateway,
 #: metrics, JSON.
 OUR_SERVER = (
     "TestCtlV3PutClientTLS", "TestCtlV3AuthCertCN", "TestCtlV3AuthLeaseGrantLeasesJWT",
@@ -17,7 +17,7 @@ OUR_SERVER = (
     "TestCtlV3WatchInteractive", "TestEtcdPeerCNAuth", "TestEtcdUnixPeers", "TestGateway",
     "TestV3MetricsSecure", "TestV3CurlTxn", "TestV2CurlIssue5182",
 )  # fmt: skip
-#: What tercetctl is tried with, at our server.
+#: Tests that run with tercetctl against Tercet.
 OUR_CTL = (
     "TestCtlV3AuthLeaseRevoke", "TestCtlV3GetFormat", "TestCtlV3TxnInteractiveSuccess",
     "TestCtlV3SnapshotStatusBeforeRestore", "TestCtlV3MemberUpdate", "TestCtlV2BackupV3",
@@ -26,9 +26,9 @@ OUR_CTL = (
 
 @pytest.fixture(scope="module")
 def suite(request: pytest.FixtureRequest) -> Iterator[Suite]:
-    """The suite, compiled, pointed at our server."""
+    """Compile the suite and point it at Tercet."""
     if not available():
-        missing_program(f"etcd's suite needs Debian's packages {PACKAGES}; `make test` says how to get them")
+        missing_program(f"etcd's suite needs the Debian packages {PACKAGES}; see `make test`")
     with Suite(ctl=request.param) as found:
         yield found
 
@@ -40,14 +40,14 @@ def suite(request: pytest.FixtureRequest) -> Iterator[Suite]:
     indirect=["suite"],
     scope="module",
 )
-def test_etcds_own_test_passes(suite: Suite, test: str) -> None:
+def test_upstream_test_passes(suite: Suite, test: str) -> None:
     outcome = suite.run(test)
     assert outcome.verdict == "pass", outcome.output
 
 
 @pytest.mark.needs("etcd", "etcdctl", "unshare")
 @pytest.mark.parametrize("suite", ["real"], indirect=True, scope="module")
-def test_every_expected_failure_is_a_test_of_the_suite_and_has_a_reason(suite: Suite) -> None:
+def test_every_expected_failure_exists_and_has_a_reason(suite: Suite) -> None:
     reasons = expected_failures(ctl="ours")
     assert [name for name in reasons if name not in suite.names()] == []
     assert all(len(reason) > 20 for reason in reasons.values())

@@ -1,7 +1,7 @@
-"""Files of bbolt, the store under etcd: read what an etcd wrote, write what an etcd can open.
+"""Reader and writer for the file format of bbolt, etcd's storage engine.
 
-Only what a snapshot needs: no transactions, no free list. ``format`` names the bytes, ``reader`` finds its
-way through a file of any size with little memory, ``writer`` lays a new one out from sorted entries.
+Supports only what snapshots need: no transactions and no free list. ``format`` defines the layout, ``reader``
+traverses a file of any size in little memory, and ``writer`` builds a file from sorted entries.
 """
 
 from .format import PAGE_BYTES, DamagedDatabase

@@ -1,16 +1,16 @@
-"""The bytes of a bbolt file.
+"""The layout of a bbolt file.
 
-A file is a row of pages. Each begins with 16 bytes: its number, its kind, how many elements it has, and how
-many pages follow that belong to it (a large value makes a page longer). All numbers are little-endian.
+A file is a sequence of pages. Each has a 16-byte header: page number, type, element count and number of
+overflow pages (for large values). All integers are little-endian.
 
-- Pages 0 and 1 are *meta* pages: the page size, the page of the root bucket, how many pages there are, a
-  transaction number, and FNV-1a over all that. The valid one with the higher number counts.
-- A *branch* page has elements of 16 bytes (place of the key, its length, page of the child), then the keys.
-- A *leaf* page has elements of 16 bytes (flags, place of the key, its length, the value's length), then keys
-  and values. Places count from the element itself.
+- Pages 0 and 1 are *meta* pages: page size, root bucket page, page count, transaction ID, and an FNV-1a
+  checksum. The valid one with the higher transaction ID is current.
+- A *branch* page has 16-byte elements (key offset, key length, child page), followed by the keys.
+- A *leaf* page has 16-byte elements (flags, key offset, key length, value length), followed by keys and
+  values. Offsets are relative to the element.
 
-A bucket is such a tree. A bucket in a bucket is a leaf element with flag 1 whose value is the page of its own
-root and a sequence number; page 0 means that a whole leaf page, header included, follows in the value.
+A bucket is a B+tree of such pages. A nested bucket is a leaf element with flag 1 whose value holds its root
+page and a sequence number. Root page 0 means that a whole leaf page, with header, follows inline.
 """
 
 from __future__ import annotations
@@ -42,34 +42,34 @@ __all__ = [
     "encode_meta",
 ]
 
-#: The size of the pages that we write; files of other sizes can be read.
+#: The page size of written files. The reader also supports other sizes.
 PAGE_BYTES: Final = 4096
-PAGE_HEADER: Final = Layout("<QHHI")  # number, kind, elements, further pages
+PAGE_HEADER: Final = Layout("<QHHI")  # number, type, elements, overflow pages
 PAGE_HEADER_BYTES: Final = PAGE_HEADER.size
-BRANCH_ELEMENT: Final = Layout("<IIQ")  # place, key length, child
-LEAF_ELEMENT: Final = Layout("<IIII")  # flags, place, key length, value length
+BRANCH_ELEMENT: Final = Layout("<IIQ")  # offset, key length, child
+LEAF_ELEMENT: Final = Layout("<IIII")  # flags, offset, key length, value length
 ELEMENT_BYTES: Final = 16  # of either kind
-BUCKET_HEADER: Final = Layout("<QQ")  # page of the root, 0: inline; sequence
-BRANCH: Final = 1  # kinds of pages
+BUCKET_HEADER: Final = Layout("<QQ")  # root page (0: inline), sequence
+BRANCH: Final = 1  # page types
 LEAF: Final = 2
 META: Final = 4
 BUCKET_FLAG: Final = 1  # of a leaf element
-INLINE_BYTES_MAX: Final = PAGE_BYTES // 4  # a larger bucket gets pages of its own
+INLINE_BYTES_MAX: Final = PAGE_BYTES // 4  # a larger bucket gets separate pages
 
 _MAGIC = 0xED0CDAED
 _VERSION = 2
-_NO_FREE_LIST = 0xFFFF_FFFF_FFFF_FFFF  # whoever opens the file finds the free pages by walking it
-_META = Layout("<IIIIQQQQQ")  # magic, version, page size, flags, root, sequence, free list, pages, number
+_NO_FREE_LIST = 0xFFFF_FFFF_FFFF_FFFF  # bbolt rebuilds the free list when it opens the file
+_META = Layout("<IIIIQQQQQ")  # magic, version, page size, flags, root, sequence, free list, pages, txid
 _CHECKSUM = Layout("<Q")
 META_BYTES: Final = PAGE_HEADER_BYTES + _META.size + _CHECKSUM.size
 
 
 class DamagedDatabase(Corruption):
-    """These bytes are not a whole bbolt file."""
+    """The bbolt file is corrupt or incomplete."""
 
 
 class Meta(msgspec.Struct, frozen=True):
-    """What a meta page says. Page numbers are positions in units of ``page_bytes``."""
+    """The content of a meta page. Page numbers are offsets in units of ``page_bytes``."""
 
     page_bytes: int
     root: int
@@ -78,7 +78,7 @@ class Meta(msgspec.Struct, frozen=True):
 
 
 def _fnv(data: bytes) -> int:
-    """FNV-1a of 64 bits."""
+    """Return the 64-bit FNV-1a hash."""
     total = 0xCBF29CE484222325
     for byte in data:
         total = (total ^ byte) * 0x100000001B3 & 0xFFFF_FFFF_FFFF_FFFF
@@ -86,7 +86,7 @@ def _fnv(data: bytes) -> int:
 
 
 def encode_meta(number: int, meta: Meta) -> bytes:
-    """Meta page ``number`` (0 or 1) in full length."""
+    """Encode meta page ``number`` (0 or 1), padded to the page size."""
     body = _META.pack(
         _MAGIC, _VERSION, meta.page_bytes, 0, meta.root, 0, _NO_FREE_LIST, meta.page_count, meta.transaction
     )
@@ -95,7 +95,7 @@ def encode_meta(number: int, meta: Meta) -> bytes:
 
 
 def decode_meta(page: bytes) -> Meta | None:
-    """Read a meta page from its first ``META_BYTES``; None when it is not a valid one."""
+    """Decode a meta page from its first ``META_BYTES``; return None if it is invalid."""
     if len(page) < META_BYTES:
         return None
     body = page[PAGE_HEADER_BYTES : PAGE_HEADER_BYTES + _META.size]

@@ -1,8 +1,8 @@
-"""Read a bbolt file through a function that gives bytes by position: a file of any size, little memory.
+"""Read a bbolt file of any size in little memory, through a positional read function.
 
-Nothing in the file is believed: every place is checked against its page, every page against the file, keys
-must ascend, a tree may be neither deeper than any real one, nor lead back to a page on the way down. So a
-damaged file ends in ``DamagedDatabase``, in bounded time and memory, whatever is in it.
+The file is untrusted. Offsets are checked against their page and pages against the file, keys must ascend,
+and trees must be acyclic and of bounded depth. Any corrupt input therefore raises ``DamagedDatabase`` in
+bounded time and memory.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ from .format import (
 
 __all__ = ["Bucket", "Database", "Read"]
 
-_DEPTH_MAX = 32  # two children each would do for 2**32 pages
+_DEPTH_MAX = 32  # enough for 2**32 pages with a fan-out of 2
 
 
 class Read(Protocol):
-    """How the reader gets at the file."""
+    """A positional read function."""
 
     def __call__(self, offset: int, length: int) -> bytes:
-        """The bytes at ``offset``; fewer than ``length`` only at the end of the file."""
+        """Return the bytes at ``offset``; fewer than ``length`` only at the end of the file."""
 
 
 class Database:
-    """An opened file. What follows the last page (a snapshot's hash) is not looked at.
+    """An open bbolt file. Data after the last page, such as a snapshot's hash, is ignored.
 
     Args:
-        read: gives the bytes.
-        size: of the file in bytes.
+        read: reads the file.
+        size: the file size in bytes.
 
     Raises:
-        DamagedDatabase: There is no valid meta page, or the file is shorter than it says.
+        DamagedDatabase: there is no valid meta page, or the file is truncated.
     """
 
     def __init__(self, read: Read, size: int) -> None:
@@ -54,43 +54,43 @@ class Database:
         self.meta = _newest_meta(read, size)
         if self.meta.page_count * self.meta.page_bytes > size:
             raise DamagedDatabase(
-                f"the database has {self.meta.page_count} pages of {self.meta.page_bytes} bytes,"
-                f" the file only {size} bytes"
+                f"the database has {self.meta.page_count} pages of {self.meta.page_bytes} bytes, but the "
+                f"file has only {size} bytes"
             )
 
     @property
     def size(self) -> int:
-        """The bytes that belong to the database."""
+        """The database size in bytes."""
         return self.meta.page_count * self.meta.page_bytes
 
     @property
     def root(self) -> Bucket:
-        """The bucket that holds all others."""
+        """The root bucket."""
         return Bucket(self, self.meta.root)
 
     def buckets(self) -> Iterator[tuple[bytes, Bucket]]:
-        """The buckets of the root by name, in order."""
+        """Yield the top-level buckets with their names, in order."""
         root = self.root
         for name, value, is_bucket in root.entries():
             if is_bucket:
                 yield name, root.nested(name, value)
 
     def bucket(self, name: bytes) -> Bucket | None:
-        """The bucket of the root with that name; None when there is none."""
+        """Return the top-level bucket with this name, or None."""
         for known, bucket in self.buckets():
             if known == name:
                 return bucket
         return None
 
     def page(self, number: int) -> bytes:
-        """A whole page with what follows it and belongs to it; raises ``DamagedDatabase``."""
+        """Return a page including its overflow pages. Raises ``DamagedDatabase``."""
         size = self.meta.page_bytes
         if not 2 <= number < self.meta.page_count:
             raise DamagedDatabase(f"page {number} is outside of the database")
         head = self._exactly(number * size, size)
         own_number, _, _, more = PAGE_HEADER.unpack_from(head)
         if own_number != number:
-            raise DamagedDatabase(f"page {number} says that it is page {own_number}")
+            raise DamagedDatabase(f"page {number} has the page number {own_number} in its header")
         if number + more >= self.meta.page_count:
             raise DamagedDatabase(f"page {number} is longer than the database")
         return head + self._exactly((number + 1) * size, more * size) if more else head
@@ -103,7 +103,7 @@ class Database:
 
 
 class Bucket:
-    """One bucket: a tree of pages, or one page inside its parent's value (``inline``)."""
+    """One bucket: a tree of pages, or a single page stored in its parent's value (``inline``)."""
 
     __slots__ = ("_database", "_inline", "_root")
 
@@ -113,11 +113,13 @@ class Bucket:
         self._inline = inline
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values in order; buckets inside are left out. Raises ``DamagedDatabase`` on the way."""
+        """Yield keys and values in order, skipping nested buckets. Iteration may raise
+        ``DamagedDatabase``.
+        """
         return ((key, value) for key, value, is_bucket in self.entries() if not is_bucket)
 
     def entries(self) -> Iterator[tuple[bytes, bytes, bool]]:
-        """Every element in order, and whether it is a bucket."""
+        """Yield each element in order, with a flag that says whether it is a bucket."""
         previous: bytes | None = None
         for page in self._leaves():
             for key, value, is_bucket in _leaf_elements(page):
@@ -127,7 +129,7 @@ class Bucket:
                 yield key, value, is_bucket
 
     def nested(self, name: bytes, value: bytes) -> Bucket:
-        """The bucket that an element of this one stands for; raises ``DamagedDatabase``."""
+        """Open the nested bucket in an element of this one. Raises ``DamagedDatabase``."""
         if len(value) < BUCKET_HEADER.size:
             raise DamagedDatabase(f"the bucket {name[:32]!r} has no header")
         root, _ = BUCKET_HEADER.unpack_from(value)
@@ -139,14 +141,14 @@ class Bucket:
         return Bucket(self._database, 0, inline)
 
     def _leaves(self) -> Iterator[bytes]:
-        """The leaf pages from left to right."""
+        """Yield the leaf pages from left to right."""
         if not self._root:
             if _kind(self._inline) != LEAF:
-                raise DamagedDatabase("a bucket inside a value is not a leaf")
+                raise DamagedDatabase("an inline bucket is not a leaf page")
             yield self._inline
             return
         database = self._database
-        budget = database.meta.page_count  # no page can be met twice
+        budget = database.meta.page_count  # a valid tree visits each page at most once
         path: list[Iterator[int]] = [iter((self._root,))]
         while path:
             number = next(path[-1], None)
@@ -155,7 +157,7 @@ class Bucket:
                 continue
             budget -= 1
             if budget < 0:
-                raise DamagedDatabase(f"page {number} is met more than once")
+                raise DamagedDatabase(f"page {number} is referenced more than once")
             page = database.page(number)
             kind = _kind(page)
             if kind == LEAF:
@@ -163,7 +165,7 @@ class Bucket:
             elif kind == BRANCH and len(path) < _DEPTH_MAX:
                 path.append(iter(_children(page, number)))
             else:
-                raise DamagedDatabase(f"page {number} of kind {kind} does not belong at depth {len(path)}")
+                raise DamagedDatabase(f"page {number} of type {kind} is invalid at depth {len(path)}")
 
 
 def _newest_meta(read: Read, size: int) -> Meta:

@@ -1,14 +1,11 @@
-"""Lay out a bbolt file from sorted entries, page by page, as a stream.
+"""Stream a bbolt file from sorted entries, page by page.
 
-The first pages of a file say where the root is and how long the file will be, so a stream needs to know its
-end before it begins: the same entries go through twice. The first time only sizes are counted
-(``DatabaseWriter(None)``); the second time (``DatabaseWriter(plan)``) pages come out as they fill. Whoever
-feeds the two must give the same entries; ``finish`` makes sure that the lengths agree. Memory does not
-depend on the number of entries: one page for each level of the tree.
+The meta pages at the start hold the root page and the file size, so the writer needs two passes over the same
+entries. The first (``DatabaseWriter(None)``) only computes sizes. The second (``DatabaseWriter(plan)``) emits
+pages as they fill, and ``finish`` checks that the sizes agree. Memory use is one page per tree level.
 
-Buckets come first, then the page of the root that names them. A leaf is as full as possible; a value that
-does not fit gets a page of several times the length. A small bucket lives inside the root's page, as bbolt
-itself would put it.
+The buckets come first, then the root page that lists them. Leaves are packed full, and a value that does not
+fit gets overflow pages. A small bucket is inlined in the root page, as in bbolt.
 """
 
 from __future__ import annotations
@@ -32,15 +29,15 @@ from .format import (
 
 __all__ = ["BucketWriter", "DatabaseWriter"]
 
-_FIRST_PAGE = 4  # a file that etcd has just made uses 2 and 3 for what it threw away at once
-_TRANSACTION = 2  # of meta page 0; page 1 has the one before
+_FIRST_PAGE = 4  # in a new etcd file, pages 2 and 3 are already free
+_TRANSACTION = 2  # transaction ID of meta page 0; page 1 has the previous one
 
 
 class DatabaseWriter:
-    """Makes one file.
+    """Writes one file.
 
     Args:
-        plan: what ``finish`` of a first pass returned; None: this is the first pass, no bytes are made.
+        plan: the result of ``finish`` in the first pass; None for the first pass, which emits no bytes.
     """
 
     def __init__(self, plan: Meta | None) -> None:
@@ -57,10 +54,7 @@ class DatabaseWriter:
         self._root = BucketWriter(self)
 
     def bucket(self, name: bytes) -> BucketWriter:
-        """Close the bucket that was open and begin the next.
-
-        Names must ascend.
-        """
+        """Close the current bucket and start the next one. Names must ascend."""
         self._close()
         if self._last_name is not None and name <= self._last_name:
             raise ValueError(f"buckets must ascend, {name!r} came after {self._last_name!r}")
@@ -70,26 +64,26 @@ class DatabaseWriter:
 
     @property
     def waiting(self) -> int:
-        """How many bytes ``take`` would give."""
+        """The number of bytes that ``take`` would return."""
         return self._waiting
 
     def take(self) -> bytes:
-        """The bytes made since the last call."""
+        """Return the bytes produced since the last call."""
         data = b"".join(self._pages)
         self._pages.clear()
         self._waiting = 0
         return data
 
     def finish(self) -> Meta:
-        """Write the root; the plan for the second pass, and what ``Meta.page_count`` pages make: the size.
+        """Write the root and return the plan for the second pass, whose ``page_count`` gives the file size.
 
         Raises:
-            DamagedDatabase: the second pass was given other entries than the first.
+            DamagedDatabase: the second pass received different entries than the first.
         """
         self._close()
         meta = Meta(PAGE_BYTES, self._root.close(), self.next_page, _TRANSACTION)
         if self.plan is not None and self.plan != meta:
-            raise DamagedDatabase(f"planned {self.plan.page_count} pages, {meta.page_count} came")
+            raise DamagedDatabase(f"planned {self.plan.page_count} pages, but wrote {meta.page_count}")
         return meta
 
     def _close(self) -> None:
@@ -103,11 +97,11 @@ class DatabaseWriter:
         self._open = None
 
     def place(self, kind: int, elements: list[tuple[bytes, bytes]], size: int, flags: int) -> int:
-        """Put a page at the end of the file; its number.
+        """Append a page to the file and return its number.
 
         Args:
-            elements: of a branch, keys and children (8 bytes, little-endian); of a leaf, keys and values.
-            size: of the page in bytes, header and elements included.
+            elements: keys and children (8 bytes, little-endian) for a branch; keys and values for a leaf.
+            size: the page size in bytes, including header and elements.
         """
         number = self.next_page
         pages = -(-size // PAGE_BYTES)
@@ -124,7 +118,7 @@ class DatabaseWriter:
 
 
 class BucketWriter:
-    """One bucket being filled, in ascending order of keys."""
+    """Writes one bucket in ascending key order."""
 
     __slots__ = ("_database", "_elements", "_flags", "_last", "_levels", "_size")
 
@@ -134,10 +128,10 @@ class BucketWriter:
         self._size = PAGE_HEADER_BYTES
         self._flags = 0
         self._last: bytes | None = None
-        self._levels: list[_Level] = []  # of branches, the lowest first
+        self._levels: list[_Level] = []  # branch levels, lowest first
 
     def add(self, key: bytes, value: bytes, flags: int = 0) -> None:
-        """Add an entry; ``ValueError`` when the key is empty or not above the last one."""
+        """Add an entry. Raises ``ValueError`` if the key is empty or not greater than the previous one."""
         if not key or (self._last is not None and key <= self._last):
             raise ValueError(f"keys must ascend, {key!r} came after {self._last!r}")
         self._last = key
@@ -149,22 +143,22 @@ class BucketWriter:
         self._elements.append((key, value))
 
     def inline(self) -> bytes | None:
-        """The bucket as a value of its parent; None when it is too large for that."""
+        """Return the inline encoding of the bucket, or None if it is too large."""
         if self._levels or self._size > INLINE_BYTES_MAX:
             return None
         head = BUCKET_HEADER.pack(0, 0) + PAGE_HEADER.pack(0, LEAF, len(self._elements), 0)
         return b"".join((head, *_leaf_parts(self._elements, 0)))
 
     def close(self) -> int:
-        """Write what is left; the number of the root's page."""
+        """Write the remaining pages and return the root page number."""
         if not self._levels:
             return self._database.place(LEAF, self._elements, self._size, self._flags)
         self._flush()
-        for height, level in enumerate(self._levels):  # grows while it is walked
+        for height, level in enumerate(self._levels):  # the list grows during the iteration
             if height == len(self._levels) - 1 and len(level.elements) == 1:
                 return level.last_child
             self._flush_level(height)
-        raise AssertionError("a tree has a top")
+        raise AssertionError("unreachable: every tree has a root")
 
     def _flush(self) -> None:
         number = self._database.place(LEAF, self._elements, self._size, self._flags)
@@ -190,7 +184,7 @@ class BucketWriter:
 
 
 class _Level:
-    """The branch page being filled at one height."""
+    """The incomplete branch page of one tree level."""
 
     __slots__ = ("elements", "last_child", "size")
 

@@ -1,13 +1,13 @@
-"""A server's HTTP/2 connection for gRPC: bytes in, events out; answers in, bytes out. No I/O, no clock.
+"""Sans-IO HTTP/2 server connection for gRPC.
 
-``receive`` walks over the frames of what was read and returns events; the answers' bytes gather in the output
-until ``take_output``. The walk has one fast path, which nearly all requests take: HEADERS whose block was
-seen before, followed by a DATA frame that holds the whole message and ends the stream. It costs one
-dictionary look-up, one object and one slice. All other frames go to one method each.
+``receive`` parses frames and returns events. Response bytes accumulate until ``take_output``. Nearly all
+requests take one fast path: a HEADERS frame with a previously seen block, followed by a DATA frame that holds
+the whole message and ends the stream. It costs one dictionary lookup, one object and one slice. Every other
+frame type has its own method.
 
-Errors: what breaks the protocol is answered as RFC 9113 asks, by RST_STREAM or by GOAWAY; ``receive`` never
-raises. What is legal but useless is paid from budgets (``http2_guard``), what is stored is bounded
-(``Http2Limits``). Time enters as the ``now`` of ``receive``, in monotonic seconds.
+Protocol violations produce RST_STREAM or GOAWAY as RFC 9113 requires; ``receive`` never raises. Legal but
+unproductive frames are rate-limited (``flood_limits``), and all buffers are bounded (``Http2Limits``). Time
+enters as the ``now`` argument of ``receive``, in monotonic seconds.
 
 Source: RFC 9113; RFC 7541; https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md
 """
@@ -34,46 +34,46 @@ _unpack = FRAME.unpack_from
 #: The frame header and gRPC prefix of a DATA frame: length (16 + 8), type, flags, stream, compressed, size
 _unpack_data = struct.Struct(">HBBBIBI").unpack_from
 _TIMEOUT = b"grpc-timeout"
-_DEPENDS_ON_ITSELF = 0x100  # beyond the flags of the wire
+_DEPENDS_ON_ITSELF = 0x100  # internal flag, outside the 8 wire bits
 _MAX_CACHED_BLOCK = 1024
 _MAX_CACHED = 64
 
 
 class ServerConnection(Control):
-    """One connection, from the client's preface on.
+    """One connection, starting at the client preface.
 
     Args:
-        limits: bounds of this connection.
-        routes: where requests go, by path; may be shared, is never changed here.
-        dirty: list for the connections that have output (see ``Sender``).
+        limits: the resource limits of this connection.
+        routes: the route for each path; may be shared, and is never modified here.
+        dirty: the list of connections with pending output (see ``Sender``).
     """
 
     def __init__(self, limits: Http2Limits, routes: Mapping[str, Route], dirty: list[Any]) -> None:
         super().__init__(limits, dirty)
         self._routes = routes
         self._decoder = HeaderDecoder(4096, limits.max_header_list_bytes)
-        #: header block -> what it means, while the dynamic table stands still
+        #: Cache of decoded header blocks, valid while the dynamic table is unchanged.
         self._blocks: dict[bytes, tuple[RequestHead, float | None]] = {}
-        #: fields -> head
+        #: Cache of request heads by field list.
         self._heads: dict[tuple[Field, ...], RequestHead] = {}
         self._rest = b""
         self._preface_seen = False
-        self._block_parts: list[bytes] | None = None  # HEADERS seen, CONTINUATION owed
+        self._block_parts: list[bytes] | None = None  # set while CONTINUATION is expected
         self._block_stream = 0
         self._block_flags = 0
         self._block_bytes = 0
         self._put(greeting(limits))
 
     def receive(self, data: bytes, now: float) -> list[Event]:
-        """Take what was read and tell what it means.
+        """Process received bytes.
 
         Args:
-            data: any number of bytes; ``b""`` gives only the events that are due.
+            data: any number of bytes; ``b""`` only collects pending events.
             now: the monotonic time in seconds.
 
         Returns:
-            The events in the order of their frames. When ``closed`` is set afterwards, write the output, then
-            close.
+            The events in frame order. If ``closed`` is set afterward, the caller writes the output and closes
+                the socket.
         """
         self._now = now
         if not self.closed:
@@ -88,7 +88,7 @@ class ServerConnection(Control):
         return self.take_events()
 
     def _walk(self, data: bytes) -> int:
-        """Handle all whole frames; returns how many bytes they had."""
+        """Process all complete frames and return the number of bytes consumed."""
         position = 0
         end = len(data)
         if not self._preface_seen:
@@ -108,7 +108,7 @@ class ServerConnection(Control):
             start = position + 9
             stop = start + length
             if length > max_frame:
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes")
+                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"frame too large: {length} bytes")
             if stop > end:
                 break
             position = stop
@@ -162,10 +162,10 @@ class ServerConnection(Control):
         return position
 
     def _whole_request(self, stream_id: int, data: bytes, start: int, stop: int) -> bool:
-        """Take the one DATA frame that is a whole unary request; False: take it the long way.
+        """Handle a DATA frame that holds a whole unary request; return False to use the general path.
 
-        Clients with several requests at hand send their HEADERS first and the DATA after them, so this is
-        the common case besides HEADERS and DATA in one piece.
+        Clients with several requests ready send all HEADERS frames before the DATA frames, so this is the
+        other common case besides adjacent HEADERS and DATA.
         """
         partial = self.streams.get(stream_id)
         if (
@@ -194,7 +194,7 @@ class ServerConnection(Control):
         if self._block_parts is not None and (
             kind != FrameType.CONTINUATION or stream_id != self._block_stream
         ):
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "a header block is not finished")
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "header block interrupted by another frame")
         try:
             if kind == FrameType.DATA:
                 self._on_data(flags, stream_id, payload)
@@ -211,13 +211,13 @@ class ServerConnection(Control):
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id & 1:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS on a stream that is not the client's")
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS on an even-numbered stream")
         if flags & (Flag.PADDED | Flag.PRIORITY):
             payload, depends_on = self._strip_headers(flags, payload)
         else:
             depends_on = 0
         if depends_on == stream_id:
-            flags |= _DEPENDS_ON_ITSELF  # remembered until the block is decoded: compression state must go on
+            flags |= _DEPENDS_ON_ITSELF  # reject only after decoding, to keep the HPACK state in sync
         if flags & Flag.END_HEADERS:
             self._on_block(flags, stream_id, payload)
         else:
@@ -234,13 +234,13 @@ class ServerConnection(Control):
         self._block_bytes += len(payload)
         limits = self.limits
         if len(parts) > limits.max_continuations or self._block_bytes > limits.max_header_block_bytes:
-            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "a header block is too long")
+            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "header block too long")
         if flags & Flag.END_HEADERS:
             self._block_parts = None
             self._on_block(self._block_flags, self._block_stream, b"".join(parts))
 
     def _on_block(self, flags: int, stream_id: int, block: bytes) -> None:
-        """A complete header block: a request, or trailers of one."""
+        """Handle a complete header block: a new request or its trailers."""
         ended = bool(flags & Flag.END_STREAM)
         if stream_id <= self.last_stream_id:
             fields, _ = self._decode(block)
@@ -257,11 +257,11 @@ class ServerConnection(Control):
         ended: bool,
         circular: bool = False,
     ) -> None:
-        """A new stream of the client."""
+        """Validate and open a new client stream."""
         self.last_stream_id = stream_id
         try:
             if circular:
-                raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream that depends on itself")
+                raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "stream depends on itself")
             if head.malformed is not None:
                 raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, head.malformed)
             if len(self.streams) >= self._stream_limit:
@@ -280,7 +280,7 @@ class ServerConnection(Control):
             self._send_reset(stream_id, ErrorCode.NO_ERROR)
 
     def _decode(self, block: bytes) -> tuple[list[Field], float | None]:
-        """Fields without ``grpc-timeout``, and that in seconds."""
+        """Return the fields without ``grpc-timeout``, and the timeout in seconds."""
         try:
             fields = self._decoder.decode(block)
         except HpackError as error:
@@ -296,7 +296,7 @@ class ServerConnection(Control):
                 try:
                     timeout = parse_timeout(field[1].decode("latin-1"))
                 except ValueError:
-                    fields.append((b"grpc-timeout\n", field[1]))  # no legal name: the head is malformed
+                    fields.append((b"grpc-timeout\n", field[1]))  # illegal name: marks the head malformed
                 break
         return fields, timeout
 
@@ -354,7 +354,7 @@ class ServerConnection(Control):
         if flags & Flag.PADDED:
             padding = payload[0] if payload else 0
             if padding >= framed:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "more padding than payload")
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding exceeds the payload")
             payload = payload[1 : framed - padding]
         if len(payload) < 16 and not flags & Flag.END_STREAM:
             self._spend_nuisance(1.0)
@@ -364,7 +364,7 @@ class ServerConnection(Control):
             return
         stream.recv_window -= framed
         if stream.recv_window < 0:
-            raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "more DATA than the stream's window")
+            raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
         stream.received += len(payload)
         expected = stream.head.content_length
         ended = bool(flags & Flag.END_STREAM)
@@ -376,7 +376,7 @@ class ServerConnection(Control):
             self._refuse_message(stream, error, ended)
             return
         if self.buffered_bytes > self.limits.max_buffered_bytes:
-            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too much unfinished input")
+            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too much buffered input")
         if ended:
             self._end_of_stream(stream)
         elif not self.closed:
@@ -408,7 +408,7 @@ class ServerConnection(Control):
             self._events.append(MessageReceived(stream, message))
 
     def _refuse_message(self, stream: PartialRequest | Stream, error: RpcError, ended: bool) -> None:
-        """A message was refused by its prefix: the call ends with a status."""
+        """End the call with an error status because a message prefix is invalid."""
         if isinstance(stream, PartialRequest):
             if ended:
                 self._settle(stream)

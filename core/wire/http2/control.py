@@ -1,8 +1,8 @@
-"""What of a server connection is neither request nor answer: settings, windows, resets, pings, ends.
+"""Control frames of a server connection: settings, flow control, resets, pings and shutdown.
 
-Also the books of what was received: the connection's window is repaid as bytes arrive (what is stored is
-bounded by ``max_buffered_bytes``), a stream's window as its handler takes messages, so that a slow handler
-slows its own client and nobody else.
+The connection's receive window is replenished as bytes arrive; ``max_buffered_bytes`` bounds the memory. A
+stream's window is replenished as its handler consumes messages, so a slow handler applies backpressure only
+to its own client.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from .streams import Outgoing, PartialRequest, Stream, StreamReset, UnaryRequest
 
 __all__ = ["ConnectionFault", "Control", "StreamFault", "greeting"]
 
-_MESSAGE_OVERHEAD = 128  # what a queued message costs beside its bytes
+_MESSAGE_OVERHEAD = 128  # memory overhead of a queued message, in bytes
 _SETTINGS_ACK = FRAME.pack(0, 0, FrameType.SETTINGS, Flag.ACK, 0)
 _DRAIN_PING = b"tercet\0\1"
 _MAX_SETTINGS = 64
 
 
 class ConnectionFault(Exception):
-    """The connection must end with GOAWAY."""
+    """A connection error (RFC 9113): send GOAWAY and close."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -46,7 +46,7 @@ class ConnectionFault(Exception):
 
 
 class StreamFault(Exception):
-    """One stream must end with RST_STREAM."""
+    """A stream error (RFC 9113): send RST_STREAM."""
 
     def __init__(self, stream_id: int, code: int, text: str) -> None:
         super().__init__(text)
@@ -56,7 +56,7 @@ class StreamFault(Exception):
 
 @cache
 def greeting(limits: Http2Limits) -> bytes:
-    """What a server says first: its settings, and the window of the connection."""
+    """Return the server preface: SETTINGS and the connection's WINDOW_UPDATE."""
     settings = settings_frame(
         (
             (Setting.MAX_CONCURRENT_STREAMS, limits.max_streams),
@@ -70,20 +70,20 @@ def greeting(limits: Http2Limits) -> bytes:
 
 
 class Control(Sender):
-    """Control frames and receive windows, on top of the sending half."""
+    """Adds control frames and receive windows to the sending half."""
 
     def __init__(self, limits: Http2Limits, dirty: list[Any]) -> None:
         super().__init__(limits, dirty)
-        #: A graceful end has begun.
+        #: Graceful shutdown has started.
         self.draining = False
         self._now = 0.0
         self._table_cleared = False
-        #: The greeting is whole: preface and first SETTINGS.
+        #: The client preface and the first SETTINGS frame have been received.
         self.greeted = False
         self._stream_limit = limits.max_streams
-        self._owed = 0  # received bytes whose window the client has not got back
+        self._owed = 0  # received bytes not yet returned to the client's window
         self._owed_limit = limits.connection_window // 4
-        #: Bytes received that no handler has taken yet, and what holding them costs.
+        #: Received bytes that no handler has consumed yet, including overhead.
         self.buffered_bytes = 0
         self._final_id: int | None = None
         self._nuisance = TokenBucket(limits.nuisance_burst, limits.nuisance_rate, 4.0)
@@ -96,7 +96,7 @@ class Control(Sender):
 
     def _spend_nuisance(self, cost: float) -> None:
         if not self._nuisance.take(self._now, self.answers, cost):
-            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many useless frames")
+            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many unproductive frames")
 
     def _spend_reset(self) -> None:
         if not self._reset_budget.take(self._now, self.answers):
@@ -128,7 +128,7 @@ class Control(Sender):
         self.buffered_bytes += cost
 
     def consumed(self, stream: Stream, message: bytes) -> None:
-        """The handler has taken a message: its room may be used again."""
+        """Record that the handler consumed a message, and release its share of the window."""
         if stream.unread:
             cost = len(message) + _MESSAGE_OVERHEAD
             stream.unread -= cost
@@ -157,7 +157,7 @@ class Control(Sender):
     # -- frames --------------------------------------------------------------------------------------
 
     def _stream_fault(self, fault: StreamFault) -> None:
-        """Reset the stream that broke a rule; such resets cost as those of the client do."""
+        """Reset a stream after a stream error. This counts against the same budget as client resets."""
         self._spend_reset()
         stream = self.streams.get(fault.stream_id)
         if stream is not None:
@@ -165,7 +165,7 @@ class Control(Sender):
         self._send_reset(fault.stream_id, fault.code)
 
     def _strip_headers(self, flags: int, payload: bytes) -> tuple[bytes, int]:
-        """Remove padding and priority of a HEADERS frame; returns the block and the stream depended on."""
+        """Strip padding and priority from a HEADERS payload; return the block and the stream dependency."""
         start = 0
         end = len(payload)
         depends_on = 0
@@ -180,7 +180,7 @@ class Control(Sender):
             depends_on = int.from_bytes(payload[start : start + 4], "big") & MAX_WINDOW
             start += 5
         if end < start:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "more padding than payload")
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding exceeds the payload")
         return payload[start:end], depends_on
 
     def _on_control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
@@ -206,15 +206,15 @@ class Control(Sender):
         if stream_id == 0:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
         if len(payload) != 5:
-            raise StreamFault(stream_id, ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
+            raise StreamFault(stream_id, ErrorCode.FRAME_SIZE_ERROR, "invalid PRIORITY size")
         if int.from_bytes(payload[:4], "big") & MAX_WINDOW == stream_id:
-            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream that depends on itself")
+            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "stream depends on itself")
 
     def _on_reset(self, stream_id: int, payload: bytes) -> None:
         if stream_id == 0 or stream_id > self.last_stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
         if len(payload) != 4:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid RST_STREAM size")
         self._spend_reset()
         stream = self.streams.get(stream_id)
         if stream is not None:
@@ -224,7 +224,7 @@ class Control(Sender):
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "PING of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid PING size")
         self._spend_nuisance(1.0)
         if flags & Flag.ACK:
             if payload == _DRAIN_PING and self.draining:
@@ -238,12 +238,12 @@ class Control(Sender):
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid GOAWAY size")
         self._spend_nuisance(1.0)
 
     def _on_window_update(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid WINDOW_UPDATE size")
         self._spend_nuisance(1.0)
         increment = int.from_bytes(payload, "big") & MAX_WINDOW
         if stream_id == 0:
@@ -251,7 +251,7 @@ class Control(Sender):
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
             self._send_window += increment
             if self._send_window > MAX_WINDOW:
-                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "a window over 2**31 - 1")
+                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "window exceeds 2**31 - 1")
             if self._waiting:
                 self._pump_waiting()
             return
@@ -264,7 +264,7 @@ class Control(Sender):
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
         stream.send_window += increment
         if stream.send_window > MAX_WINDOW:
-            raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "a window over 2**31 - 1")
+            raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "window exceeds 2**31 - 1")
         if isinstance(stream, Outgoing) and stream.chunks:
             self._pump(stream)
 
@@ -273,11 +273,11 @@ class Control(Sender):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream")
         if flags & Flag.ACK:
             if payload:
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgement with a payload")
+                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgment with a payload")
             self._spend_nuisance(1.0)
             return
         if len(payload) % 6:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS size")
         if len(payload) > 6 * _MAX_SETTINGS:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many settings")
         self._spend_nuisance(10.0)
@@ -289,7 +289,7 @@ class Control(Sender):
     def _apply_setting(self, key: int, value: int) -> None:
         if key == Setting.INITIAL_WINDOW_SIZE:
             if value > MAX_WINDOW:
-                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "an initial window over 2**31 - 1")
+                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "initial window exceeds 2**31 - 1")
             self._move_windows(value)
         elif key == Setting.MAX_FRAME_SIZE:
             if not 16384 <= value <= (1 << 24) - 1:
@@ -303,7 +303,7 @@ class Control(Sender):
             if value > 1:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "need SETTINGS_ENABLE_PUSH 0 or 1")
         elif key == Setting.HEADER_TABLE_SIZE and value < 4096 and not self._table_cleared:
-            # Our encoder keeps no table, but the client must hear that it fits (RFC 7541, 4.2).
+            # The encoder has no dynamic table, but must still signal the size change (RFC 7541, 4.2).
             self._table_cleared = True
             self._direct_limit = -1
 
@@ -315,17 +315,17 @@ class Control(Sender):
         for stream in list(self.streams.values()):
             stream.send_window += change
             if stream.send_window > MAX_WINDOW:
-                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "a window over 2**31 - 1")
+                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "window exceeds 2**31 - 1")
             if isinstance(stream, Outgoing) and stream.chunks:
                 self._pump(stream)
 
-    # -- a graceful end ------------------------------------------------------------------------------
+    # -- graceful shutdown
 
     def drain(self) -> None:
-        """Begin a graceful end: the client learns that no more streams are wanted; those under way go on.
+        """Start a graceful shutdown: ask the client to open no new streams, and let open ones finish.
 
-        The second GOAWAY, with the real last stream, follows when the client has answered a PING, or when
-        ``finish_drain`` is called. The connection is ``drained`` when no stream is left after that.
+        The second GOAWAY, with the actual last stream ID, follows when the client acknowledges a PING or when
+        ``finish_drain`` is called. The connection is ``drained`` once no stream remains after that.
         """
         if self.closed or self.draining:
             return
@@ -334,7 +334,7 @@ class Control(Sender):
         self._put(FRAME.pack(0, 8, FrameType.PING, 0, 0) + _DRAIN_PING)
 
     def finish_drain(self) -> None:
-        """Send the final GOAWAY; streams opened later are refused."""
+        """Send the final GOAWAY; later streams are rejected."""
         if not self.closed and self._final_id is None:
             self._final_id = self.last_stream_id
             self._stream_limit = 0
@@ -342,10 +342,10 @@ class Control(Sender):
 
     @property
     def drained(self) -> bool:
-        """The final GOAWAY is out and every stream has ended: write the output and close."""
+        """Whether the final GOAWAY was sent and all streams have ended, so the caller can flush and close."""
         return self._final_id is not None and not self.streams
 
     def ping(self) -> None:
-        """Ask for a sign of life; any later ``receive`` is one."""
+        """Send a keepalive PING. Any data received later shows that the client is alive."""
         if not self.closed:
             self._put(FRAME.pack(0, 8, FrameType.PING, 0, 0) + b"tercet\0\0")

@@ -1,10 +1,10 @@
-"""What a client may do that is legal and useless: budgets against floods (RFC 9113, section 10.5).
+"""Rate limits against floods of legal but unproductive frames (RFC 9113, section 10.5).
 
-A bucket holds tokens. Useless acts take one, time and answered requests give some back; so a client that
-does real work may be as fast as it likes, and one that only resets, pings or sends empty frames runs dry.
-Refunds are computed when a token is taken: the fast path pays nothing but counting its answers.
+An unproductive frame takes a token from a bucket; elapsed time and completed responses refill it. A client
+that does real work is therefore never limited, while one that only sends resets, pings or empty frames
+empties the bucket. The refill is computed when a token is taken, so the fast path only counts responses.
 
-``KeepaliveEnforcer`` is grpc-go's keep-alive rule, which etcd's clients are tuned to.
+``KeepaliveEnforcer`` implements grpc-go's keepalive enforcement policy, for which etcd's clients are tuned.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ __all__ = ["KeepaliveEnforcer", "TokenBucket"]
 
 
 class TokenBucket:
-    """Tokens: ``burst`` at first and at most; ``rate`` a second and ``per_answer`` each answer come back."""
+    """Starts full with ``burst`` tokens; refills by ``rate`` per second and ``per_answer`` per response."""
 
     __slots__ = ("_answers", "_burst", "_last", "_per_answer", "_rate", "_tokens")
 
@@ -25,11 +25,11 @@ class TokenBucket:
         self._answers = 0
 
     def take(self, now: float, answers: int, cost: float = 1.0) -> bool:
-        """Take ``cost`` tokens; False when there were not enough.
+        """Take ``cost`` tokens; return False if there were not enough.
 
         Args:
             now: monotonic seconds.
-            answers: the connection's answers so far, ever growing.
+            answers: the connection's cumulative response count.
         """
         if self._last is not None:
             gained = (now - self._last) * self._rate + (answers - self._answers) * self._per_answer
@@ -41,7 +41,7 @@ class TokenBucket:
 
 
 class KeepaliveEnforcer:
-    """Counts keep-alive PINGs that come too early; a server that has sent HEADERS or DATA forgives all."""
+    """Counts keepalive PINGs that arrive too early. Sending HEADERS or DATA resets the count."""
 
     __slots__ = ("_allowed", "_answers", "_idle", "_last", "_least", "_strikes")
 
@@ -54,10 +54,10 @@ class KeepaliveEnforcer:
         self._last: float | None = None
 
     def ping(self, now: float, answers: int, open_streams: int) -> bool:
-        """Note one PING; False when it is one too many (GOAWAY ``too_many_pings``).
+        """Record a PING; return False if it exceeds the limit (GOAWAY ``too_many_pings``).
 
         Args:
-            answers: HEADERS or DATA frames the server has sent so far, or any count that grows with them.
+            answers: the number of HEADERS or DATA frames sent so far, or any count that grows with it.
         """
         last, self._last = self._last, now
         if answers != self._answers:

@@ -1,4 +1,4 @@
-"""HTTP/2's constants and the frames a server writes (RFC 9113, sections 4, 6 and 7)."""
+"""HTTP/2 constants and encoders for the frames that a server sends (RFC 9113, sections 4, 6 and 7)."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class ErrorCode(IntEnum):
 
 
 def headers_frames(stream_id: int, block: bytes, end_stream: bool, max_frame_bytes: int) -> bytes:
-    """HEADERS and, should the block not fit one frame, CONTINUATIONs."""
+    """Encode a HEADERS frame, followed by CONTINUATION frames if the block does not fit."""
     flags = Flag.END_STREAM if end_stream else 0
     first = block[:max_frame_bytes]
     rest = block[max_frame_bytes:]

@@ -1,11 +1,10 @@
-"""HPACK header blocks (RFC 7541) to fields: the receiving half, with the dynamic table.
+"""HPACK decoder (RFC 7541) with a dynamic table.
 
-The loop is ours instead of the ``hpack`` package's because
-grpc-go puts every ``grpc-timeout`` into the dynamic table, so that no two blocks of a connection are the
-same bytes; decoding such a block costs the package up to 24 µs, this loop 2 to 4. Fields are interned with
-their table entries, so that a list of fields is cheap to hash and compare.
+The ``hpack`` package is too slow here: grpc-go adds every ``grpc-timeout`` to the dynamic table, so no two
+blocks of a connection are identical. The package needs up to 24 µs for such a block, this decoder 2 to 4 µs.
+Fields are shared with their table entries, so field lists are cheap to hash and compare.
 
-Every length and size is bounded before anything is allocated for it.
+Every length is checked before memory is allocated for it.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ Field: TypeAlias = tuple[bytes, bytes]
 
 _STATIC_LENGTH = len(STATIC)
 _ENTRY_OVERHEAD = 32  # RFC 7541, 4.1
-_SMALL_BLOCK = 512  # bytes; a few fields of such a block cannot exceed the limit of the list
+_SMALL_BLOCK = 512  # bytes; a small block with few fields cannot exceed the list limit
 
 
 class HpackError(Exception):
-    """The block is not HPACK; the connection's compression state is lost (COMPRESSION_ERROR)."""
+    """The block is invalid HPACK; the connection's compression state is lost (COMPRESSION_ERROR)."""
 
 
 class HeaderListTooLarge(Exception):
@@ -33,11 +32,11 @@ class HeaderListTooLarge(Exception):
 
 
 class HeaderDecoder:
-    """One connection's decoding state.
+    """The decoding state of one connection.
 
     Args:
-        max_table_bytes: the SETTINGS_HEADER_TABLE_SIZE we announced.
-        max_list_bytes: bound on the sum of name + value + 32 over the fields of one block.
+        max_table_bytes: the advertised SETTINGS_HEADER_TABLE_SIZE.
+        max_list_bytes: the limit on the sum of name + value + 32 over the fields of one block.
     """
 
     __slots__ = ("_max_list", "_max_table", "_safe_fields", "_size", "_table", "_table_limit", "changed")
@@ -49,7 +48,8 @@ class HeaderDecoder:
         self._table_limit = max_table_bytes
         self._max_list = max_list_bytes
         self._safe_fields = max_list_bytes // (max_table_bytes + 2 * _SMALL_BLOCK)
-        #: Whether the last block changed the dynamic table: equal bytes may now mean other fields.
+        #: Whether the last block changed the dynamic table, so that the same bytes may now decode
+        #: differently.
         self.changed = False
 
     def decode(self, block: bytes) -> list[Field]:
@@ -80,25 +80,23 @@ class HeaderDecoder:
                     self._add(field)
                 elif byte >= 0x20:
                     if fields:
-                        raise HpackError("a table size update stands after a field")
+                        raise HpackError("table size update after a field")
                     position = self._resize(block, position)
                     continue
                 else:
                     field, position = self._literal(block, position, 0x0F)
                 fields.append(field)
         except IndexError:
-            raise HpackError(
-                "the block ends within a field or names an index outside of the tables"
-            ) from None
+            raise HpackError("truncated field or index out of range") from None
         if len(fields) > self._safe_fields or end > _SMALL_BLOCK:
-            # Until here nothing was copied but the block's literals: an indexed field is a reference.
+            # Only the block's literals have been copied so far: an indexed field is a reference.
             if sum(len(name) + len(value) + _ENTRY_OVERHEAD for name, value in fields) > self._max_list:
                 raise HeaderListTooLarge(f"more than {self._max_list} bytes of header fields")
         return fields
 
     def _static(self, index: int) -> Field:
         if index == 0:
-            raise HpackError("index 0 names no field")
+            raise HpackError("invalid index 0")
         return STATIC[index - 1]
 
     def _literal(self, block: bytes, position: int, mask: int) -> tuple[Field, int]:
@@ -144,7 +142,7 @@ class HeaderDecoder:
 
 
 def _integer(block: bytes, position: int, start: int) -> tuple[int, int]:
-    """The rest of an integer whose prefix was all ones; at most four more bytes (RFC 7541, 5.1)."""
+    """Decode the rest of an integer whose prefix is all ones: at most 4 more bytes (RFC 7541, 5.1)."""
     number = start
     for shift in (0, 7, 14, 21):
         byte = block[position]
@@ -152,7 +150,7 @@ def _integer(block: bytes, position: int, start: int) -> tuple[int, int]:
         number += (byte & 0x7F) << shift
         if byte < 0x80:
             return number, position
-    raise HpackError("an integer has too many bytes")
+    raise HpackError("integer has too many bytes")
 
 
 def _string(block: bytes, position: int) -> tuple[bytes, int]:
@@ -163,11 +161,11 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
         length, position = _integer(block, position, 0x7F)
     end = position + length
     if end > len(block):
-        raise HpackError("the block ends within a string")
+        raise HpackError("truncated string")
     text = block[position:end]
     if first >= 0x80:
         try:
             return decode_huffman(text), end
         except ValueError:
-            raise HpackError("a string is not Huffman code") from None
+            raise HpackError("invalid Huffman code in a string") from None
     return text, end

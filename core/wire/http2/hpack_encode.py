@@ -1,7 +1,7 @@
-"""Fields to HPACK header blocks that never touch a dynamic table.
+"""Stateless HPACK encoder that never uses the dynamic table.
 
-Every field is written as a literal without indexing (RFC 7541, 6.2.2), so a block is a constant: it can
-be encoded once and sent on any connection, in any order.
+Fields are written as literals without indexing (RFC 7541, 6.2.2), so a block can be encoded once and sent on
+any connection, in any order.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def _integer(number: int, prefix_bits: int) -> bytes:
 
 
 def encode_plain(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """Encode fields (names in lower case); a full match of the static table becomes its index."""
+    """Encode fields with lowercase names. An exact match in the static table is encoded as its index."""
     out = []
     for name, value in fields:
         index, values = STATIC_PLACES.get(name, (0, {}))

@@ -1,9 +1,8 @@
-"""HPACK's Huffman code (RFC 7541, appendix B), a byte at a time.
+"""Table-driven decoder for HPACK's Huffman code (RFC 7541, appendix B).
 
-The code is canonical: of two codes of one length the greater symbol has the greater one, and longer codes
-follow shorter ones. So the lengths alone are the table. A state is what has been read of a code, with a one
-in front; (state, byte) leads to (state, bytes put out). These pairs are worked out when first met, 65,536 at
-most, so that decoding costs one look-up a byte.
+The code is canonical, so the code lengths alone define it. A decoder state is the bits read of the current
+code, preceded by a 1 bit. A transition maps (state, byte) to (state, output bytes). The at most 65,536
+transitions are computed on first use, so decoding costs one lookup per byte.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import Final
 
 __all__ = ["decode_huffman"]
 
-#: Of the codes for bytes 0 to 255 and the end of string, in bits.
+#: Code lengths in bits, for bytes 0 to 255 and the end-of-string symbol.
 _LENGTHS: Final = (
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28,
     28, 28, 28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6,
@@ -27,12 +26,12 @@ _LENGTHS: Final = (
     26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, 30,
 )  # fmt: skip
 _END: Final = 256
-_EMPTY: Final = 1  # nothing has been read of a code
+_EMPTY: Final = 1  # the state between two codes
 _FAILED: Final = -1
 
 
 def _symbols() -> dict[int, int]:
-    """Code, with a one in front -> symbol."""
+    """Map each code, preceded by a 1 bit, to its symbol."""
     found = {}
     code = before = 0
     for length, symbol in sorted((length, symbol) for symbol, length in enumerate(_LENGTHS)):
@@ -44,9 +43,9 @@ def _symbols() -> dict[int, int]:
 
 
 _SYMBOLS: Final = _symbols()
-#: What fills the last byte up: the beginning of the code of all ones, shorter than a byte.
+#: Valid padding: a prefix of the all-ones code that is shorter than a byte.
 _PADDINGS: Final = frozenset((2 << length) - 1 for length in range(8))
-#: state * 256 + byte -> (next state * 256, or _FAILED; whether a string may end there; what is put out)
+#: state * 256 + byte -> (next state * 256 or _FAILED, whether a string may end here, output)
 _steps: dict[int, tuple[int, bool, bytes]] = {}
 
 
@@ -71,7 +70,7 @@ def decode_huffman(text: bytes) -> bytes:
     """Decode one string.
 
     Raises:
-        ValueError: the end-of-string code, or wrong padding (RFC 7541, 5.2).
+        ValueError: the string contains the end-of-string code or has invalid padding (RFC 7541, 5.2).
     """
     state = _EMPTY << 8
     complete = True
@@ -81,8 +80,8 @@ def decode_huffman(text: bytes) -> bytes:
         key = state | byte
         state, complete, piece = steps.get(key) or _step(key)
         if state < 0:
-            raise ValueError("the end-of-string code")
+            raise ValueError("string contains the end-of-string code")
         out.append(piece)
     if not complete:
-        raise ValueError("the padding is not the end of the code of all ones")
+        raise ValueError("padding is not a prefix of the end-of-string code")
     return b"".join(out)

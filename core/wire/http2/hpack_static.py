@@ -1,7 +1,7 @@
 """HPACK's static table (RFC 7541, appendix A).
 
-It is here because importing it from the ``hpack`` package brings that package's logging along, which takes a
-command line longer than its call does. ``tests/core/wire/test_hpack.py`` compares the two.
+Importing the table from the ``hpack`` package would also import ``logging``, which takes longer than a CLI
+command's RPC. ``tests/core/wire/test_hpack.py`` compares the two tables.
 """
 
 from __future__ import annotations
@@ -74,11 +74,11 @@ via
 www-authenticate
 """
 
-#: Index 1 is the first.
+#: HPACK index 1 is the first element.
 STATIC: Final[tuple[tuple[bytes, bytes], ...]] = tuple(
     (name, value) for name, _, value in (row.partition(b" ") for row in _ROWS.encode().splitlines())
 )
-#: Name -> the first index that has it, and the index of each value that it has there.
+#: Maps a name to its first index, and to the index of each of its values.
 STATIC_PLACES: Final[dict[bytes, tuple[int, dict[bytes, int]]]] = {}
 for _index, (_name, _value) in enumerate(STATIC, 1):
     STATIC_PLACES.setdefault(_name, (_index, {}))[1][_value] = _index

@@ -1,4 +1,4 @@
-"""What one HTTP/2 connection may cost a server."""
+"""Resource limits of one HTTP/2 server connection."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ __all__ = ["Http2Limits"]
 
 
 class Http2Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """What one connection may cost. Sizes in bytes, rates in events per second."""
+    """Per-connection limits. Sizes are in bytes, rates in events per second."""
 
-    max_streams: int = 4096  # open at once; more are refused, one by one
+    max_streams: int = 4096  # concurrent streams; each additional one is rejected
     max_message_bytes: int = MAX_MESSAGE_BYTES
     max_frame_bytes: int = 16384  # announced; 16384 .. 2**24 - 1
     stream_window: int = 1 << 20  # receive window of a stream
@@ -20,13 +20,13 @@ class Http2Limits(msgspec.Struct, frozen=True, kw_only=True):
     max_header_list_bytes: int = 64 << 10
     max_header_block_bytes: int = 64 << 10  # compressed, over all CONTINUATION frames
     max_continuations: int = 32
-    max_buffered_bytes: int = 64 << 20  # received, not yet given to a handler
-    max_queued_bytes: int = 64 << 20  # answers waiting for the client's windows before one more is refused
-    max_unread_bytes: int = 8 << 20  # of them, before long answers wait until the client has read
-    nuisance_burst: int = 2000  # frames without use: empty DATA, PING, SETTINGS, PRIORITY, stray ones
+    max_buffered_bytes: int = 64 << 20  # received, but not yet consumed by a handler
+    max_queued_bytes: int = 64 << 20  # response bytes blocked by flow control; more abort the connection
+    max_unread_bytes: int = 8 << 20  # blocked bytes above which large responses are deferred
+    nuisance_burst: int = 2000  # unproductive frames: empty DATA, PING, SETTINGS, PRIORITY, stray
     nuisance_rate: float = 500.0
-    reset_burst: int = 500  # cancelled or refused streams (rapid reset)
+    reset_burst: int = 500  # canceled or rejected streams (rapid reset attack)
     reset_rate: float = 200.0
     ping_min_seconds: float = 5.0  # etcd's --grpc-keepalive-min-time
-    ping_idle_seconds: float = 7200.0  # the same without an open stream, as grpc-go has it
-    ping_strikes: int = 2  # pings too early that are forgiven
+    ping_idle_seconds: float = 7200.0  # the same without open streams, as in grpc-go
+    ping_strikes: int = 2  # early pings that are tolerated

@@ -1,8 +1,8 @@
-"""From header fields to a checked request head: RFC 9113, 8.3, and gRPC's rules, once per distinct list.
+"""Validate request headers against RFC 9113, 8.3 and gRPC's rules, once per distinct field list.
 
-A client sends the same few lists of fields over and over, but for ``grpc-timeout``. So a head is built
-without the timeout, kept by its fields, and all later requests share the one object: whatever can be decided
-from the fields alone (method, path, route, content type, every refusal) is decided once.
+Apart from ``grpc-timeout``, a client repeats the same few field lists. A head is therefore built without the
+timeout, cached by its fields and shared by later requests. Everything that depends only on the fields
+(method, path, route, content type, rejection) is decided once.
 """
 
 from __future__ import annotations
@@ -24,38 +24,38 @@ __all__ = ["NOWHERE", "RequestHead", "Route", "build_head", "malformed_trailers"
 _PSEUDO = (b":method", b":scheme", b":path", b":authority")
 _CONNECTION_SPECIFIC = (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 _GRPC = "application/grpc"
-#: Visible ASCII but upper case and the colon (RFC 9113, 8.2.1).
+#: Visible ASCII except uppercase letters and the colon (RFC 9113, 8.2.1).
 _legal_name = re.compile(rb"[!-9;-@\[-~]+").fullmatch
 
 
-#: Versions of the API that clients name are told apart up to so many; a client could invent more.
+#: Maximum number of client API versions that are counted separately; clients can send arbitrary values.
 _VERSIONS_MAX = 8
 
 
 class Route:
-    """Where requests of one path go, and how the calls there ended.
+    """The handler of one path, and the counters of its calls.
 
-    Clients that name the version of the API they were written for are counted apart (``versions``): since
-    the route hangs on the request's head, that costs a request nothing.
+    Calls are counted per client API version (``versions``). This is free per request, because the route is
+    part of the cached request head.
     """
 
     __slots__ = ("failed", "handler", "ok", "received", "sent", "streaming", "versions")
 
     def __init__(self, *, streaming: bool, handler: object) -> None:
         self.streaming = streaming
-        #: The driver's; the protocol never looks into it.
+        #: Owned by the driver; opaque to the protocol.
         self.handler = handler
         #: Calls that ended with OK.
         self.ok = 0
-        #: Calls that ended otherwise, by status code; a call that its client gave up counts as cancelled.
+        #: Other calls, by status code. A call that the client abandoned counts as canceled.
         self.failed: dict[int, int] = {}
-        #: Messages of streaming calls, counted by who carries them.
+        #: Messages of streaming calls; the driver updates these counters.
         self.received = self.sent = 0
-        #: The same route for clients of other versions, by version; empty in those.
+        #: Per-version copies of this route; empty in the copies.
         self.versions: dict[str, Route] = {}
 
     def of_version(self, version: str) -> Route:
-        """The route for clients of that version; this one for those that name none, or one too many."""
+        """Return the route for a client API version; ``self`` if it is empty or exceeds the version limit."""
         found = self.versions.get(version)
         if found is not None or not version or len(self.versions) >= _VERSIONS_MAX:
             return found or self
@@ -63,14 +63,14 @@ class Route:
         return found
 
     def count(self, code: int) -> None:
-        """Note the end of a call with ``code``."""
+        """Count a call that ended with ``code``."""
         if code:
             self.failed[code] = self.failed.get(code, 0) + 1
         else:
             self.ok += 1
 
 
-#: The route of requests that have none.
+#: The route of requests with an unknown path.
 NOWHERE = Route(streaming=False, handler=None)
 
 
@@ -78,17 +78,17 @@ class RequestHead(msgspec.Struct, frozen=True, kw_only=True):
     """One distinct request head, shared by all requests that repeat it."""
 
     path: str
-    metadata: Mapping[str, str]  # lower-case names without the protocol's own; the first of equal names
-    route: Route  # NOWHERE when there is a refusal or worse
-    encoding: str  # grpc-encoding; "" when not named
+    metadata: Mapping[str, str]  # lowercase names, without protocol fields; the first duplicate wins
+    route: Route  # NOWHERE if the path is unknown
+    encoding: str  # grpc-encoding; "" if absent
     content_length: int | None
     malformed: str | None  # why the stream must be reset with PROTOCOL_ERROR
-    refusal: bytes | None  # header block that answers the request instead of a handler
-    direct: bool  # a unary request that nothing speaks against: one DATA frame may complete it
+    refusal: bytes | None  # error response to send instead of calling a handler
+    direct: bool  # a valid unary request that one DATA frame may complete
 
 
 def status_block(code: int, message: str, initial: bool) -> bytes:
-    """A header block with a gRPC status: trailers, or the only block of a refused request (``initial``)."""
+    """Encode a gRPC status as trailers, or as a trailers-only response if ``initial`` is set."""
     fields = [(b"grpc-status", b"%d" % code)]
     if message:
         fields.append((b"grpc-message", percent_encode(message)))
@@ -104,26 +104,26 @@ def _http_block(status: bytes, text: bytes) -> bytes:
 
 
 def _malformed(fields: list[Field]) -> str | None:
-    """The first rule of RFC 9113, 8.2 and 8.3 that the fields break; None: well-formed."""
+    """Describe the first violation of RFC 9113, 8.2 and 8.3; return None if the fields are well-formed."""
     seen: dict[bytes, bytes] = {}
     regular = False
     for name, value in fields:
         if name[:1] == b":":
             if regular:
-                return "a pseudo-header field after a regular one"
+                return "pseudo-header field after a regular field"
             if name not in _PSEUDO:
-                return "an unknown pseudo-header field"
+                return "unknown pseudo-header field"
             if name in seen:
-                return "a pseudo-header field twice"
+                return "duplicate pseudo-header field"
             seen[name] = value
             continue
         regular = True
         if not _legal_name(name):
-            return "a field name with a character that is not allowed"
+            return "invalid character in a field name"
         if name in _CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers"):
-            return "a connection-specific field"
+            return "connection-specific field"
         if b"\0" in value or b"\r" in value or b"\n" in value:
-            return "a field value with a control character"
+            return "control character in a field value"
     for required in _PSEUDO[:3]:
         if not seen.get(required):
             return "a required pseudo-header field is missing or empty"
@@ -131,12 +131,12 @@ def _malformed(fields: list[Field]) -> str | None:
 
 
 def malformed_trailers(fields: list[Field]) -> bool:
-    """Whether a trailer section breaks RFC 9113, 8.1: only regular fields."""
+    """Return whether trailers violate RFC 9113, 8.1, which allows only regular fields."""
     return any(not _legal_name(name) for name, _ in fields)
 
 
 def _refusal(method: str, path: str, content_type: str, routes: Mapping[str, Route]) -> bytes | None:
-    """The answer to a request that no handler will see; texts as grpc-go words them."""
+    """Return the error response for an unroutable request, or None. The texts match grpc-go."""
     if method != "POST":
         return _http_block(b"405", b"http2: only POST is served here")
     if content_type != _GRPC and not content_type.startswith((_GRPC + "+", _GRPC + ";")):
@@ -154,7 +154,7 @@ def _refusal(method: str, path: str, content_type: str, routes: Mapping[str, Rou
 
 
 def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
-    """Check the fields of a request (without ``grpc-timeout``) and find its route."""
+    """Validate the fields of a request (without ``grpc-timeout``) and look up its route."""
     pseudo: dict[bytes, str] = {}
     metadata: dict[str, str] = {}
     content_length: int | None = None
@@ -175,7 +175,7 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
         if length.isascii() and length.isdigit() and len(length) < 19:
             content_length = int(length)
         else:
-            malformed = malformed or "a content-length that is no number"
+            malformed = malformed or "content-length is not a number"
     path = pseudo.get(b":path", "")
     route = routes.get(path, NOWHERE)
     if route is not NOWHERE:

@@ -1,11 +1,11 @@
-"""The sending half of a server connection: answers, windows, and the queue behind them.
+"""The sending half of a server connection: responses, flow control and the send queue.
 
-The usual answer, a unary one that fits both windows and one frame, is three frames around the message: the
-header block and the trailers are constants, so one ``pack`` and one append make it. Everything else goes
-through ``Outgoing``: chunks leave as far as the stream's and the connection's windows allow; a stream that
-waits for the connection's window stands in ``_waiting`` and is served in turn, one that waits for its own is
-found by its id when the window opens. So no event costs more than what it lets through. However wide the
-windows are, what waits leaves a burst at a time: the rest follows when that is written (``resume``).
+The common response is unary and fits in one frame and both windows. Its header block and trailers are
+constants, so one ``pack`` and one append produce its three frames. All other responses go through
+``Outgoing``, whose chunks are sent as the stream and connection windows allow. Streams blocked on the
+connection window are queued in ``_waiting`` and served round-robin; a stream blocked on its own window is
+looked up by ID when that window opens. The cost of an event is thus proportional to the data that it
+unblocks. Regardless of window size, queued data is emitted in bounded bursts; ``resume`` emits the next one.
 """
 
 from __future__ import annotations
@@ -42,35 +42,35 @@ _OK_START = FRAME.pack(0, len(_OK_BLOCK), FrameType.HEADERS, Flag.END_HEADERS | 
 _ANSWER = struct.Struct(f">5sI{len(_HEADERS_BLOCK)}sHBHIBI")
 _answer = _ANSWER.pack
 _trailer = struct.Struct(f">5sI{len(_OK_BLOCK)}s").pack
-_SIZE_UPDATE_ZERO = b"\x20"  # HPACK: our encoder's table has no entries from here on
+_SIZE_UPDATE_ZERO = b"\x20"  # HPACK dynamic table size update to 0
 _MAX_CACHED_STATUSES = 256
-_BURST_BYTES = 256 << 10  # of queued DATA in one output
-_USEFUL_BYTES = 1024  # a DATA frame of that size counts as work done for the client
+_BURST_BYTES = 256 << 10  # maximum queued DATA per output
+_USEFUL_BYTES = 1024  # a DATA frame of at least this size counts as productive work
 _REMEMBERED_RESETS = 512
 
 
 class Sender:
-    """What ``ServerConnection`` sends, and the state it depends on.
+    """The output of ``ServerConnection`` and the state that it depends on.
 
     Args:
-        limits: bounds of this connection.
-        dirty: the list this connection appends itself to whenever its output stops being empty; the owner
-            of the list calls ``take_output`` on each and empties the list.
+        limits: the resource limits of this connection.
+        dirty: the connection appends itself to this list when its output becomes non-empty. The list's owner
+            calls ``take_output`` on each element and clears the list.
     """
 
     def __init__(self, limits: Http2Limits, dirty: list[Any]) -> None:
         self.limits = limits
-        #: The driver's own.
+        #: Reserved for the driver.
         self.owner: Any = None
-        #: Nothing more will be read or sent: write what ``take_output`` gives and close.
+        #: Nothing more will be read or sent: write the result of ``take_output`` and close.
         self.closed = False
-        #: Why, in words for a log; "" for an ordinary end.
+        #: The reason for closing, for logs; "" for a normal close.
         self.reason = ""
-        #: Answers so far (messages, failures): the measure of real work.
+        #: Cumulative count of responses (messages and errors), which measures productive work.
         self.answers = 0
-        #: Bytes that wait for the client's windows.
+        #: Bytes blocked by flow control.
         self.queued_bytes = 0
-        #: No stream has an earlier deadline than this (monotonic); None: no stream has one.
+        #: A lower bound on the deadlines of all streams (monotonic); None if no stream has one.
         self.next_deadline: float | None = None
         self.streams: dict[int, UnaryRequest | PartialRequest | Outgoing] = {}
         self.last_stream_id = 0
@@ -79,16 +79,16 @@ class Sender:
         self._send_window = DEFAULT_WINDOW
         self._initial_send_window = DEFAULT_WINDOW
         self._max_send_frame = 16384
-        self._direct_limit = 16384  # the largest DATA of the fast path; -1: the next block needs a prefix
-        self._burst = _BURST_BYTES  # so much more queued DATA may go into the present output
+        self._direct_limit = 16384  # largest fast-path DATA; -1: the next block needs a size update
+        self._burst = _BURST_BYTES  # queued DATA that still fits in the current output
         self._waiting: dict[int, Outgoing] = {}
-        self._resets: dict[int, None] = {}  # streams we reset: frames in flight for them are no offence
+        self._resets: dict[int, None] = {}  # streams that the server reset; late frames are ignored
         self._statuses: dict[tuple[int, str, bool], bytes] = {}
-        self._events: list[Event] = []  # found while sending; given out by the next ``receive``
+        self._events: list[Event] = []  # raised while sending; returned by the next ``receive``
         self._on_read: Callable[[], None] | None = None
 
     def take_output(self) -> bytes:
-        """All bytes to write now; empties the output."""
+        """Return the pending output and clear it."""
         data = b"".join(self._out)
         self._out.clear()
         self._burst = _BURST_BYTES
@@ -97,11 +97,13 @@ class Sender:
 
     @property
     def is_behind(self) -> bool:
-        """The client has not read what it was answered: it should not be given more yet."""
+        """Whether the client has too many unread responses, so that more should be deferred."""
         return self.queued_bytes > self.limits.max_unread_bytes
 
     def when_read(self, callback: Callable[[], None]) -> None:
-        """Call back once, when the client is behind no more, or gone. Only the last callback counts."""
+        """Call ``callback`` once, when the client catches up or disconnects. Replaces any earlier
+        callback.
+        """
         self._on_read = callback
 
     def _tell_read(self) -> None:
@@ -112,17 +114,17 @@ class Sender:
 
     @property
     def holds_back(self) -> bool:
-        """More could leave than the last output had: call ``resume`` once that is written."""
+        """Whether the burst limit held back data; call ``resume`` after writing the output."""
         return bool(self._waiting) and self._send_window > 0
 
     def resume(self) -> None:
-        """Go on with what the last output had no room for."""
+        """Emit the data that did not fit in the last output."""
         self._pump_waiting()
 
-    # -- answers -------------------------------------------------------------------------------------
+    # -- responses
 
     def reply_unary(self, request: UnaryRequest, message: bytes) -> None:
-        """Answer a unary request (``UnaryRequest.reply`` calls this once at most)."""
+        """Respond to a unary request. ``UnaryRequest.reply`` calls this at most once."""
         request.answered = True
         self.answers += 1
         request.head.route.ok += 1
@@ -158,7 +160,7 @@ class Sender:
         self._queue(outgoing, frame_message(message))
 
     def reply_unary_in_parts(self, request: UnaryRequest, parts: Sequence[bytes]) -> None:
-        """As ``reply_unary`` with the pieces of a long message, which are not copied."""
+        """Like ``reply_unary``, for a large message in parts, which are not copied."""
         request.answered = True
         self.answers += 1
         request.head.route.ok += 1
@@ -169,7 +171,7 @@ class Sender:
         self._queue(outgoing, message_prefix(sum(map(len, parts))), *parts)
 
     def fail_unary(self, request: UnaryRequest, code: int, message: str) -> None:
-        """Answer a unary request with a status (``UnaryRequest.fail`` calls this once at most)."""
+        """Fail a unary request with a status. ``UnaryRequest.fail`` calls this at most once."""
         request.answered = True
         self.answers += 1
         request.head.route.count(code)
@@ -180,8 +182,8 @@ class Sender:
         """Send or queue one message of a streaming call.
 
         Returns:
-            The stream's bytes that wait for the client's windows; when that is more than the caller likes to
-            keep, it sets ``stream.starved`` and waits for ``StreamWritable``.
+            The stream's bytes that are blocked by flow control. To apply backpressure, the caller sets
+                ``stream.starved`` and waits for ``StreamWritable``.
         """
         if stream.finished:
             return 0
@@ -193,7 +195,9 @@ class Sender:
         return stream.queued
 
     def finish(self, stream: Stream, code: int = 0, message: str = "") -> None:
-        """End a streaming call with a status, after what is queued; without effect on a finished one."""
+        """End a streaming call with a status after its queued data. Does nothing if it is already
+        finished.
+        """
         if stream.finished:
             return
         stream.finished = True
@@ -204,9 +208,9 @@ class Sender:
             self._end(stream)
 
     def expire(self, now: float) -> None:
-        """Answer DEADLINE_EXCEEDED for every request whose deadline has passed; cheap when none has.
+        """Fail every request past its deadline with DEADLINE_EXCEEDED. Cheap if there is none.
 
-        Streaming calls show up as ``StreamReset`` in ``take_events``.
+        Expired streaming calls appear as ``StreamReset`` in ``take_events``.
         """
         if self.next_deadline is None or now < self.next_deadline:
             return
@@ -224,7 +228,7 @@ class Sender:
         self.next_deadline = min(left, default=None)
 
     def take_events(self) -> list[Event]:
-        """Events that arose outside of ``receive``."""
+        """Return and clear the events raised outside ``receive``."""
         events, self._events = self._events, []
         return events
 
@@ -252,11 +256,11 @@ class Sender:
         return block
 
     def _settle(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
-        """The stream ends: settle the books of what was received for it."""
+        """Release the receive buffers of a stream that is ending."""
         raise NotImplementedError
 
     def _refuse(self, stream: PartialRequest, block: bytes) -> None:
-        """Answer a request that is still arriving, and stop it from arriving."""
+        """Reject a request that is still arriving, and reset its stream."""
         self._settle(stream)
         del self.streams[stream.stream_id]
         self._headers(stream.stream_id, block, end_stream=True)
@@ -274,7 +278,7 @@ class Sender:
     def _queue(self, stream: Outgoing, *data: bytes) -> None:
         size = sum(map(len, data))
         if self.queued_bytes > self.limits.max_queued_bytes and self._queues_too_much():
-            self._abort(ErrorCode.ENHANCE_YOUR_CALM, "too many answers wait for the client's windows")
+            self._abort(ErrorCode.ENHANCE_YOUR_CALM, "too much response data blocked by flow control")
             return
         idle = not stream.chunks
         stream.chunks.extend(memoryview(part) for part in data if part)
@@ -284,13 +288,15 @@ class Sender:
             self._pump(stream)
 
     def _queues_too_much(self) -> bool:
-        """Whether more waits than the limit, one answer left out: a single one may be of any size."""
+        """Return whether the queue exceeds its limit without the largest response, which may have any
+        size.
+        """
         waiting = (one.queued for one in self.streams.values() if isinstance(one, Outgoing))
         largest = max(waiting, default=0)
         return self.queued_bytes - largest > self.limits.max_queued_bytes
 
     def _pump(self, stream: Outgoing) -> None:
-        """Send of one stream what the windows allow."""
+        """Send as much of one stream as the windows allow."""
         chunks = stream.chunks
         while chunks:
             room = min(stream.send_window, self._send_window, self._max_send_frame)
@@ -328,7 +334,7 @@ class Sender:
 
     def _end(self, stream: Outgoing) -> None:
         assert stream.trailers is not None
-        self._waiting.pop(stream.stream_id, None)  # its own window may have opened before its turn came
+        self._waiting.pop(stream.stream_id, None)  # its window may have opened while it was queued
         self._settle(stream)
         del self.streams[stream.stream_id]
         self._headers(stream.stream_id, stream.trailers, end_stream=True)
@@ -336,7 +342,7 @@ class Sender:
             self._send_reset(stream.stream_id, ErrorCode.NO_ERROR)
 
     def _forget(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
-        """The stream was reset: drop all there is of it."""
+        """Discard all state of a stream that was reset."""
         self._settle(stream)
         del self.streams[stream.stream_id]
         if isinstance(stream, UnaryRequest):
@@ -354,10 +360,10 @@ class Sender:
                     stream.head.route.count(Status.CANCELLED)
                 self._events.append(StreamReset(stream))
 
-    # -- the end -------------------------------------------------------------------------------------
+    # -- shutdown
 
     def _abort(self, code: int, reason: str) -> None:
-        """Connection error: GOAWAY, and nothing after it."""
+        """Handle a connection error: send GOAWAY and nothing after it."""
         if self.closed:
             return
         self._put(goaway_frame(self.last_stream_id, code, reason.encode("ascii", "replace")))
@@ -365,12 +371,12 @@ class Sender:
         self.cut_off()
 
     def cut_off(self) -> None:
-        """The connection is gone: every stream ends, answers have no effect from now on."""
+        """Handle the loss of the connection: end all streams and ignore later responses."""
         self.closed = True
         for stream in list(self.streams.values()):
             self._forget(stream)
 
     def announce_goaway(self) -> None:
-        """First half of a graceful end: ask the client to open no more streams (RFC 9113, 6.8)."""
+        """Start a graceful shutdown: ask the client to open no more streams (RFC 9113, 6.8)."""
         if not self.closed:
             self._put(goaway_frame(MAX_STREAM_ID, ErrorCode.NO_ERROR))

@@ -1,9 +1,9 @@
-"""The streams of a server connection and the events a driver gets of them.
+"""The streams of a server connection, and the events that the driver receives for them.
 
-A stream is in the connection's table as long as it is open: as ``PartialRequest`` while a unary request
-arrives, as ``UnaryRequest`` while a handler has it, as ``Stream`` for a streaming call, as ``Outgoing`` when
-an answer waits for the client's window. A unary request that arrives whole never is anything but a
-``UnaryRequest``, which is event, table entry and handle for the answer in one object.
+An open stream is in the connection's table as ``PartialRequest`` while a unary request arrives, as
+``UnaryRequest`` while a handler processes it, as ``Stream`` for a streaming call, or as ``Outgoing`` while a
+response is blocked by flow control. A unary request that arrives in one piece needs only a ``UnaryRequest``,
+which serves as event, table entry and response handle.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ __all__ = [
 
 
 class Responder(Protocol):
-    """The connection as a request sees it (``http2_send.Sender``)."""
+    """The connection's interface to a request (``send.Sender``)."""
 
     owner: Any
 
@@ -50,7 +50,7 @@ class Responder(Protocol):
 
 
 class UnaryRequest:
-    """A whole unary request: an event, and the handle for its answer (a ``net.server.call.UnaryCall``)."""
+    """A complete unary request: an event and a response handle (a ``net.server.call.UnaryCall``)."""
 
     __slots__ = ("_connection", "answered", "deadline", "head", "message", "send_window", "stream_id")
 
@@ -66,12 +66,12 @@ class UnaryRequest:
         self._connection = connection
         self.stream_id = stream_id
         self.head = head
-        #: The serialised request.
+        #: The serialized request.
         self.message = message
-        #: Monotonic time at which the client stops waiting; None: never.
+        #: Monotonic time at which the client stops waiting; None if it has no deadline.
         self.deadline = deadline
         self.send_window = send_window
-        #: Answered, reset or cut off: further answers have no effect.
+        #: The request was completed, reset or disconnected; further responses are ignored.
         self.answered = False
 
     @property
@@ -81,37 +81,39 @@ class UnaryRequest:
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        """Lower-case request metadata."""
+        """Request metadata with lowercase names."""
         return self.head.metadata
 
     @property
     def client(self) -> Responder:
-        """Who asks: the connection."""
+        """The connection on which the request arrived."""
         return self._connection
 
     @property
     def client_common_name(self) -> str:
-        """Whom the client's certificate names; empty when there is none."""
+        """The common name of the client certificate; "" if there is none."""
         return getattr(self._connection.owner, "client_common_name", "")
 
     def reply(self, message: bytes) -> None:
-        """Answer with a serialised response; without effect once answered or when the client has gone."""
+        """Send a serialized response. Does nothing if the call is complete or the client has disconnected."""
         if not self.answered:
             self._connection.reply_unary(self, message)
 
     def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        """As ``reply`` with the pieces of a long response."""
+        """Like ``reply``, for a large response in parts."""
         if not self.answered:
             self._connection.reply_unary_in_parts(self, parts)
 
     def fail(self, code: int, message: str) -> None:
-        """Answer with a gRPC status 1..16; without effect once answered or when the client has gone."""
+        """Fail with a gRPC status 1..16. Does nothing if the call is complete or the client has
+        disconnected.
+        """
         if not self.answered:
             self._connection.fail_unary(self, code, message)
 
 
 class PartialRequest:
-    """A unary request of which more than one DATA frame is needed."""
+    """A unary request that has not arrived completely."""
 
     __slots__ = (
         "deadline",
@@ -140,11 +142,11 @@ class PartialRequest:
         self.send_window = send_window
         self.recv_window = recv_window
         self.received = 0  # payload bytes, to be compared with content-length
-        self.message: bytes | None = None  # the first message; any further one is ignored, as grpc-go does
+        self.message: bytes | None = None  # the first message; later ones are ignored, as in grpc-go
 
 
 class Outgoing:
-    """The sending half of a stream: chunks that wait for the client's windows, and what ends them."""
+    """The sending half of a stream: chunks blocked by flow control, and the trailers."""
 
     __slots__ = ("chunks", "deadline", "queued", "remote_open", "send_window", "stream_id", "trailers")
 
@@ -159,7 +161,7 @@ class Outgoing:
 
 
 class Stream(Outgoing):
-    """A streaming call, both directions."""
+    """A streaming call, in both directions."""
 
     __slots__ = (
         "context",
@@ -191,38 +193,38 @@ class Stream(Outgoing):
         self.received = 0
         self.unread = 0  # cost of complete messages that the driver has not consumed yet
         self.headers_sent = False
-        self.finished = False  # a status was given, or the stream is gone
+        self.finished = False  # a status was set, or the stream was reset
         self.starved = False  # the driver waits for StreamWritable
-        self.context: Any = None  # the driver's own
+        self.context: Any = None  # reserved for the driver
 
 
 class StreamOpened(msgspec.Struct, frozen=True):
-    """A streaming call begins; ``stream.head.route`` says where it goes."""
+    """A streaming call has started; ``stream.head.route`` holds its handler."""
 
     stream: Stream
 
 
 class MessageReceived(msgspec.Struct, frozen=True):
-    """One message of a streaming call; call ``consumed`` when the handler has taken it."""
+    """One message of a streaming call. Call ``consumed`` once the handler has read it."""
 
     stream: Stream
     message: bytes
 
 
 class HalfClosed(msgspec.Struct, frozen=True):
-    """The client of a streaming call will send no more."""
+    """The client of a streaming call has finished sending."""
 
     stream: Stream
 
 
 class StreamReset(msgspec.Struct, frozen=True):
-    """A streaming call is gone: cancelled by the client, or refused by the protocol."""
+    """A streaming call was canceled by the client or aborted by a protocol error."""
 
     stream: Stream
 
 
 class StreamWritable(msgspec.Struct, frozen=True):
-    """All that a starved stream had queued has left."""
+    """The send queue of a starved stream has drained."""
 
     stream: Stream
 

@@ -1,8 +1,8 @@
-"""The client library over the JSON gateway: calls in HTTP/1.1, streams through WebSockets or line by line.
+"""Run the client library over the JSON gateway: HTTP/1.1 for calls, WebSockets or JSON lines for streams.
 
-A ``GatewayConnection`` stands where the client has its gRPC connection otherwise, so whatever is made with a
-client (watches, leases, the recipes of the library) can ask the gateway, and is judged as ever. Requests
-follow each other on one connection that is kept, and do not wait for answers.
+A ``GatewayConnection`` replaces the client's gRPC connection, so everything built on a client (watches,
+leases, recipes) can use the gateway and gets the same checks. Requests are pipelined on one persistent
+connection.
 """
 
 from __future__ import annotations
@@ -34,33 +34,33 @@ if TYPE_CHECKING:
 __all__ = ["GatewayClient", "by_gateway"]
 
 _PATHS: Final = {method: f"/v3{path}" for path, method in reversed(tuple(ROUTES.items()))}
-#: Their answers may take long, and hold up what was asked after them.
+#: Calls that may block for a long time and would delay the requests pipelined after them.
 _WAITING: Final = ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign")
 
 
 class GatewayClient(RpcClient):
-    """A client that asks the gateways of its endpoints.
+    """A client that uses the JSON gateways of its endpoints.
 
     Args:
-        like: the client whose machine, endpoints and timeout it takes.
-        login: see ``open_client``.
+        like: The client whose world, endpoints and timeout are copied.
+        login: See ``open_client``.
     """
 
     def __init__(self, like: RpcClient, login: tuple[str, str] | None = None) -> None:
         super().__init__(like.world, like.endpoints, request_timeout=like.request_timeout, login=login)
-        self._range_streams = False  # the gateway has none
+        self._range_streams = False  # not supported by the gateway
 
     def _speak(self, connection: Connection, authority: str) -> GrpcConnection:
         return cast("GrpcConnection", GatewayConnection(self.world, connection, authority))
 
     async def command(self, machine: str, method: str, arguments: str) -> str:
-        """As ``RpcClient.command``, alone."""
+        """Like ``RpcClient.command``, but without batching."""
         request = machines.CallRequest(machine=machine, method=method, arguments=arguments)
         return (await self.call(CALL, request, machines.CallResponse.FromString)).result
 
 
 class _Setting:
-    """A client's setting, but for the clients that it gives."""
+    """A proxy for a ``ClientContext`` that creates gateway clients."""
 
     def __init__(self, setting: ClientContext) -> None:
         self._setting = setting
@@ -78,12 +78,12 @@ class _Setting:
 
 
 def by_gateway(setting: ClientContext) -> ClientContext:
-    """The same setting, with clients that ask the gateways."""
+    """Return a view of the context whose clients use the JSON gateway."""
     return cast("ClientContext", _Setting(setting))
 
 
 class GatewayConnection:
-    """What a client uses of a ``GrpcConnection``. ``run`` must run for anything to arrive."""
+    """The part of ``GrpcConnection`` that a client uses. Responses arrive only while ``run`` is running."""
 
     def __init__(self, world: World, connection: Connection, authority: str) -> None:
         self.usable = True
@@ -91,15 +91,15 @@ class GatewayConnection:
         self._connection = connection
         self._authority = authority
         self._draw = world.rng.stream("gateway")
-        self._line: deque[_Exchange] = deque()  # whose answers are to come, in this order
+        self._line: deque[_Exchange] = deque()  # in-flight requests, in response order
         self._sending = trio.Lock()
 
     async def unary(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
-        """As ``GrpcConnection.unary``."""
+        """See ``GrpcConnection.unary``."""
         if not self.usable:
             raise NotProcessed("the connection has been closed")
         if path in _WAITING:
-            self.usable = False  # what comes next would have to wait, too
+            self.usable = False  # later requests would be blocked behind this one
         method = METHODS[path]
         body = MessageToJson(method.request.FromString(message), indent=None).encode()
         exchange = _Exchange()
@@ -109,13 +109,13 @@ class GatewayConnection:
             await self._send(exchange, bits)
             await exchange.ended.wait()
         finally:
-            exchange.ended.set()  # nobody waits any more
+            exchange.ended.set()  # the caller is no longer waiting
             self._close_if_idle()
         if exchange.lost:
             raise ConnectionLost(exchange.lost)
-        # Some servers have none. A gateway's own 404, for a lease or a member that is not there, is JSON.
+        # Some servers have no gateway. A gateway's 404 for a missing lease or member has a JSON body.
         if exchange.status == 404 and not exchange.body.startswith(b"{"):
-            raise rpc_error(Status.UNIMPLEMENTED, "there is no JSON gateway")
+            raise rpc_error(Status.UNIMPLEMENTED, "the server has no JSON gateway")
         answer = msgspec.json.decode(exchange.body)
         if exchange.status != 200:
             raise rpc_error(answer["code"], answer["message"])
@@ -129,21 +129,21 @@ class GatewayConnection:
             except (OSError, trio.ClosedResourceError) as problem:
                 self.close(str(problem) or "closed")
             except trio.Cancelled:
-                self.close("a request was cut off")
+                self.close("a request was canceled while being sent")
                 raise
 
     def start(self, path: str, metadata: tuple[tuple[str, str], ...] = ()) -> GatewayStream:
-        """As ``GrpcConnection.start``, on a connection of its own."""
+        """Like ``GrpcConnection.start``, but on a dedicated connection."""
         return GatewayStream(self._world, self._authority, METHODS[path], _PATHS[path], metadata)
 
     async def run(self) -> None:
-        """Receive until the connection ends; then every open call has ended, too."""
+        """Receive until the connection ends, then fail all in-flight calls."""
         reason = "closed by the member"
         try:
             while data := await self._connection.receive(READ_BYTES):
                 while data:
                     if not self._line:
-                        raise ValueError(f"{self._authority} answered what nobody has asked: {data[:200]!r}")
+                        raise ValueError(f"{self._authority} sent an unsolicited response: {data[:200]!r}")
                     data, whole = self._line[0].take(data)
                     if whole:
                         self._line.popleft()
@@ -154,7 +154,7 @@ class GatewayConnection:
             self.close(reason)
 
     def retire(self) -> None:
-        """Take no more calls; close once those that are open have ended."""
+        """Accept no more calls, and close when the in-flight calls have ended."""
         self.usable = False
         self._close_if_idle()
 
@@ -163,7 +163,7 @@ class GatewayConnection:
             self.close("retired")
 
     def close(self, reason: str) -> None:
-        """Close at once; the outcome of open calls is unknown."""
+        """Close immediately. In-flight calls become indeterminate."""
         self.usable = False
         self._connection.close()
         while self._line:
@@ -171,22 +171,24 @@ class GatewayConnection:
 
 
 class _Exchange:
-    """One request and what comes back. ``ended``: all of it, nothing more will, or nobody waits for it."""
+    """One request and its response. ``ended`` is set when the response is complete, lost or abandoned."""
 
     def __init__(self) -> None:
         self.http = h11.Connection(h11.CLIENT)
         self.status = 0
         self.body = b""
-        self.lost = ""  # why there is no answer
+        self.lost = ""  # why there is no response
         self.ended = trio.Event()
 
     def lose(self, reason: str) -> None:
-        """There will be no answer."""
+        """Mark the response as lost."""
         self.lost = self.lost or reason
         self.ended.set()
 
     def take(self, data: bytes) -> tuple[bytes, bool]:
-        """Read on; what belongs to the next answer, and whether this one is whole."""
+        """Consume data. Return the bytes that belong to the next response, and whether this one is
+        complete.
+        """
         self.http.receive_data(data)
         while (event := self.http.next_event()) is not h11.NEED_DATA:
             if isinstance(event, h11.Response):

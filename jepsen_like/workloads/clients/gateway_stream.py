@@ -1,7 +1,7 @@
-"""A streaming call through the JSON gateway, on a connection of its own.
+"""A streaming call through the JSON gateway, on a dedicated connection.
 
-Mostly it is a WebSocket, a JSON object a message. Who has said all with its first message, or may go on
-without another, may as well post it, and is answered line by line.
+It is usually a WebSocket with one JSON object per message. A call that needs only its first request may use a
+POST instead, which returns JSON lines.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from .http_variants import READ_BYTES, Headers, send_bit_by_bit, written
 
 __all__ = ["GatewayStream", "headers_of"]
 
-_POSTED: Final = 0.5  # of those that can be
-_TORN: Final = 0.3  # so many messages come in two frames
+_POSTED: Final = 0.5  # fraction of eligible calls that use POST
+_TORN: Final = 0.3  # fraction of messages that are split into two frames
 _BROKEN: Final = (OSError, trio.ClosedResourceError)
 _TEXT, _CONTINUED, _LAST = 1, 0, 0x80
 _KEY: Final = "dGhlIHNhbXBsZSBub25jZQ=="
 
 
 def headers_of(authority: str, metadata: tuple[tuple[str, str], ...]) -> Headers:
-    """gRPC metadata as headers."""
+    """Convert gRPC metadata to HTTP headers."""
     names = {"token": "Authorization"}
     return [
         ("Host", authority),
@@ -43,8 +43,7 @@ def headers_of(authority: str, metadata: tuple[tuple[str, str], ...]) -> Headers
 
 
 class GatewayStream:
-    """What is used of a ``net.client.rpc.connection.Call``. It connects when somebody waits for its
-    messages."""
+    """The part of ``net.client.rpc.connection.Call`` that a client uses. It connects on the first receive."""
 
     def __init__(
         self, world: World, authority: str, method: Method, path: str, metadata: tuple[tuple[str, str], ...]
@@ -59,12 +58,12 @@ class GatewayStream:
         self._draw = world.rng.stream("gateway")
         self._connection: Connection | None = None
         self._http = h11.Connection(h11.CLIENT)
-        self._frames: Frames | None = None  # of a WebSocket, once both have shaken hands
-        self._said: list[str] = []  # until then
+        self._frames: Frames | None = None  # WebSocket state, set after the handshake
+        self._said: list[str] = []  # messages queued until the handshake
         self._unsent = b""
         self._may_post = True
-        self._texts: deque[str | bytes] = deque()  # received, and not taken yet
-        self._rest = b""  # of a line
+        self._texts: deque[str | bytes] = deque()  # received but not yet consumed
+        self._rest = b""  # incomplete line
 
     @property
     def messages(self) -> deque[str | bytes]:
@@ -74,7 +73,7 @@ class GatewayStream:
     # -- sending ----------------------------------------------------------------------------------
 
     def send(self, message: bytes, *, end: bool = False) -> None:
-        """As ``Call.send``."""
+        """See ``Call.send``."""
         request = self._method.request.FromString(message)
         self._may_post = not self._said and (end or _is_all(request))
         text = MessageToJson(request, indent=None)
@@ -85,7 +84,7 @@ class GatewayStream:
             self._flush()
 
     def _framed(self, text: str) -> bytes:
-        """A message, perhaps in two frames. All the mask's bits are 0, so nothing is changed."""
+        """Encode a message as 1 or 2 frames. The mask is zero, so the payload is unchanged."""
         data = text.encode()
         if self._draw.random() >= _TORN:
             return _frame(_TEXT | _LAST, data)
@@ -97,10 +96,10 @@ class GatewayStream:
         try:
             self._unsent = self._unsent[self._connection.try_send(self._unsent) :]
         except _BROKEN:
-            self._unsent = b""  # who reads will notice
+            self._unsent = b""  # the receiver will see the error
 
     async def _begin(self) -> None:
-        """Connect, and say what there is to say."""
+        """Connect and send the POST request or the WebSocket handshake."""
         host, _, port = self._authority.partition(":")
         self._connection = connection = await self._world.net.connect(host, int(port))
         if not self._method.server_streaming or (self._may_post and self._draw.random() < _POSTED):
@@ -120,7 +119,7 @@ class GatewayStream:
     # -- receiving --------------------------------------------------------------------------------
 
     async def receive(self) -> bytes | None:
-        """As ``Call.receive``."""
+        """See ``Call.receive``."""
         try:
             if self._connection is None:
                 await self._begin()
@@ -142,12 +141,12 @@ class GatewayStream:
         return bytes(ParseDict(answer["result"], self._method.response()).SerializeToString())
 
     async def _hear(self) -> None:
-        """Take what comes next."""
+        """Receive and parse the next bytes."""
         assert self._connection is not None
         data = await self._connection.receive(READ_BYTES)
         if not data:
             self.cancel()
-            raise ConnectionLost(f"{self._authority} hung up")
+            raise ConnectionLost(f"{self._authority} closed the connection")
         if self._frames is None:
             self._http.receive_data(data)
             self._read_answer()
@@ -183,19 +182,19 @@ class GatewayStream:
                 self.cancel()
 
     def cancel(self) -> None:
-        """As ``Call.cancel``; what has come can still be received."""
+        """See ``Call.cancel``. Messages that have already arrived can still be received."""
         self.ended = True
         if self._connection is not None:
             self._connection.close()
 
 
 def _is_all(request: Any) -> bool:
-    """Who asks for this need not say more: a watch that is never asked how far it is."""
+    """Return whether no further request will follow: a watch that never requests progress."""
     return isinstance(request, rpc.WatchRequest) and not request.create_request.progress_notify
 
 
 def _frame(kind: int, data: bytes) -> bytes:
-    """A client's frame (RFC 6455); ``kind``: its first byte."""
+    """Encode a client frame (RFC 6455). ``kind`` is its first byte."""
     size = len(data)
     length = bytes([0x80 | size]) if size < 126 else b"\xfe" + size.to_bytes(2, "big")
     assert size < 1 << 16, "requests of streams are small"

@@ -1,7 +1,6 @@
-"""Requests of HTTP/1.1 as clients of all kinds write them: at once or bit by bit, with headers that few send.
+"""Encode HTTP/1.1 requests in the ways that different clients do: whole, split, or with unusual headers.
 
-A server that answers the usual request on a short way must come to the same on its long one, on the same
-connection, whatever came before.
+A server's fast path and general path must give the same results, in any order on the same connection.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ __all__ = ["READ_BYTES", "Headers", "send_bit_by_bit", "written"]
 
 READ_BYTES: Final = 65_536
 _BIT_SECONDS: Final = 0.0002
-#: How a request is written, and of how many.
+#: The encodings and their relative weights.
 _WAYS: Final = {"plain": 12, "odd": 3, "late": 2, "chunks": 3}
 
 Headers = list[tuple[str, str]]
@@ -26,7 +25,7 @@ Headers = list[tuple[str, str]]
 def written(
     draw: Random, http: h11.Connection, method: str, target: str, headers: Headers, body: bytes
 ) -> list[bytes]:
-    """The bytes of a request, whole as far as ``http`` knows, in the bits in which they should be sent."""
+    """Encode a complete request through ``http`` and return the pieces to send separately."""
     (way,) = draw.choices(list(_WAYS), list(_WAYS.values()))
     in_chunks = way == "chunks" and len(body) > 1
     length = ("Transfer-Encoding", "chunked") if in_chunks else ("Content-Length", str(len(body)))
@@ -40,7 +39,7 @@ def written(
 
 
 async def send_bit_by_bit(clock: Clock, connection: Connection, bits: list[bytes]) -> None:
-    """Send what ``written`` gave."""
+    """Send the pieces from ``written`` with short pauses."""
     for number, bit in enumerate(bits):
         if number:
             await clock.sleep(_BIT_SECONDS)

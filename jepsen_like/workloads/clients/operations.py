@@ -1,7 +1,7 @@
-"""Between histories and the client library: operations become calls, and answers become values.
+"""Convert history operations to client library calls, and their results to history responses.
 
-Keys and values are text in a history and UTF-8 on the wire. A long value is written short: ``"3.17*5000|"``
-stands for that text filled up to 5,000 bytes. It sorts among others as its bytes do.
+Keys and values are text in a history and UTF-8 on the wire. Long values are abbreviated: ``"3.17*5000|"``
+stands for that text padded to 5,000 bytes. An abbreviation sorts like the bytes that it stands for.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ _RANGE: Final = "/etcdserverpb.KV/Range"
 _PUT: Final = "/etcdserverpb.KV/Put"
 _ALL: Final = View()
 _FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
-_SHORT_BYTES: Final = 100  # no value that is written short has fewer
+_SHORT_BYTES: Final = 100  # minimum size of an abbreviated value
 
 
 async def perform(client: net.RpcClient, asked: Operation) -> Response:
-    """Make the call that an operation describes.
+    """Execute the call that an operation describes.
 
     Raises:
-        Rejected, OutcomeUnknown: as the client library does.
-        ValueError: an operation that etcd does not have.
+        Rejected, OutcomeUnknown: As raised by the client library.
+        ValueError: The operation is not an etcd operation.
     """
     key, end = asked.key.encode(), asked.range_end.encode()
-    if asked.f == "put" and asked.keep:  # the library's own method has no word for it
+    if asked.f == "put" and asked.keep:  # the library's put method has no such option
         message = _put(asked, bytes_of(str(asked.value or ""))).request()
         return _answer(values.read_put(await client.call(_PUT, message, rpc.PutResponse.FromString)))
     if asked.f == "put":
@@ -111,12 +111,12 @@ def _request(request: Request, serializable: bool) -> values.Operation:
 
 
 def filled(name: str, size: int) -> str:
-    """A long value of ``size`` >= 100 bytes, as a history writes it; ``name`` has no ``*`` in it."""
+    """Return the abbreviation of a value of ``size`` >= 100 bytes. ``name`` must not contain ``*``."""
     return f"{name}*{size}|"
 
 
 def bytes_of(text: str) -> bytes:
-    """A value as it goes over the wire."""
+    """Return the wire bytes of a value, expanding an abbreviation."""
     _, star, size = text.partition("*")
     return _filling(text, int(size[:-1])) if star and size.endswith("|") else text.encode()
 
@@ -127,7 +127,7 @@ def _filling(text: str, size: int) -> bytes:
 
 
 def _text_of(value: bytes) -> str:
-    """The text of a value; one that is not what its beginning says is told with what it is instead."""
+    """Return the history text of a value. It is abbreviated only if the padding is intact."""
     if len(value) < _SHORT_BYTES:
         return value.decode("utf-8", "backslashreplace")
     text = value[: value.find(b"|") + 1].decode("utf-8", "backslashreplace")
@@ -137,7 +137,7 @@ def _text_of(value: bytes) -> str:
 
 
 def kv_of(found: net.KeyValue) -> Kv:
-    """A key as histories hold it."""
+    """Convert a key to its history form."""
     return Kv(
         found.key.decode("utf-8", "backslashreplace"),
         _text_of(found.value),

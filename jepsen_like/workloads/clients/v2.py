@@ -1,4 +1,4 @@
-"""A client of API 2 in small, for any world: one connection, one request at a time."""
+"""A minimal v2 API client for any world: one connection, one request at a time."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ _BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, h11.Remo
 
 
 class V2Reply(msgspec.Struct, frozen=True):
-    """An answer, or an event of a watch."""
+    """A response or a watch event."""
 
     status: int
-    index: int  # X-Etcd-Index; 0: not said
-    body: Any  # what the JSON says; None: there was none
+    index: int  # X-Etcd-Index; 0 if absent
+    body: Any  # the decoded JSON; None if there was none
 
     @property
     def node(self) -> dict[str, Any]:
-        """The node of a successful answer."""
+        """The node of a successful response."""
         found: dict[str, Any] = self.body["node"]
         return found
 
 
 class V2Client:
-    """Speaks to one member, ``host:port``. Use it in ``async with``; it connects when it is first asked.
+    """A client of the member at ``host:port``. Use it in ``async with``; it connects on the first request.
 
-    ``login``: name and password that go with each request; it may be changed.
+    ``login`` is the (name, password) sent with each request. It may be changed.
     """
 
     def __init__(
@@ -52,8 +52,8 @@ class V2Client:
         self._draw = world.rng.stream("manners")
         self._connection: Connection | None = None
         self._http = h11.Connection(h11.CLIENT)
-        self._head: Any = None  # of the answer under way
-        self._lines: deque[bytes] = deque()  # of its body, whole ones that nobody took yet
+        self._head: Any = None  # headers of the current response
+        self._lines: deque[bytes] = deque()  # complete body lines that are not consumed yet
         self._rest = b""
 
     async def __aenter__(self) -> V2Client:
@@ -65,33 +65,33 @@ class V2Client:
         self.close()
 
     def close(self) -> None:
-        """Hang up; the next request connects again."""
+        """Close the connection. The next request reconnects."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
     async def ask(self, method: str, key: str, **fields: str | int) -> V2Reply:
-        """Make a request about a key, with these parameters.
+        """Send a request for a key with these parameters, and return the response.
 
         Raises:
-            OutcomeUnknown: the connection broke; a write may have happened.
+            OutcomeUnknown: The connection failed. A write may have taken effect.
         """
         await self.begin(method, key, **fields)
         reply = await self.next()
         if reply is None:
-            raise OutcomeUnknown("the answer has no content")
+            raise OutcomeUnknown("the response has no body")
         while await self.next() is not None:
             pass
         return reply
 
     async def begin(self, method: str, key: str, **fields: str | int) -> None:
-        """As ``ask``, for an answer of several lines: ``next`` gives them one by one."""
+        """Like ``ask``, but for a streaming response, whose lines ``next`` returns."""
         form = urlencode(fields)
         path = f"/v2/keys{quote(key)}"
         await self._begin(method, path if method in _WITH_BODY or not form else f"{path}?{form}", form)
 
     async def page(self, method: str, path: str, body: str = "") -> tuple[int, Any]:
-        """Ask for anything else; the status, and what the JSON says, None: nothing. Raises as ``ask``."""
+        """Request any other path. Return the status and the decoded JSON or None. Raises like ``ask``."""
         await self._begin(method, path, body)
         reply = await self.next()
         while reply is not None and await self.next() is not None:
@@ -108,10 +108,10 @@ class V2Client:
         self._rest = b""
 
     async def next(self) -> V2Reply | None:
-        """The next line of the answer as soon as it is there; None: that was all. Raises as ``ask``."""
+        """Return the next line of the response when it arrives, or None at the end. Raises like ``ask``."""
         head = self._head
         if not isinstance(head, h11.Response):
-            raise self._unknown("closed without an answer")
+            raise self._unknown("connection closed without a response")
         while not self._lines:
             try:
                 event = await self._event()
@@ -121,7 +121,7 @@ class V2Client:
                 self._http.start_next_cycle()
                 return None
             if not isinstance(event, h11.Data):
-                raise self._unknown("the answer broke off")
+                raise self._unknown("the response was truncated")
             *lines, self._rest = (self._rest + event.data).split(b"\n")
             self._lines.extend(lines)
         index = int(dict(head.headers).get(b"x-etcd-index", b"0"))

@@ -1,1 +1,1 @@
-"""What else a cluster is used for while a campaign reads and writes its keys: each use judges itself."""
+"""Feature workloads. Each exercises one feature next to the main workload and checks its own responses."""

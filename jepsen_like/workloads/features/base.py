@@ -1,12 +1,12 @@
-"""A feature: a client that uses one part of the product, below names of its own, and knows every answer.
+"""Base for feature workloads: clients that exercise one feature on private keys and check every response.
 
-What it does is a *scene*: a function that draws calls, keeps a plain model of what they must have done, and
-compares each answer with it as a whole. Nobody else touches its names, so nothing has to be searched. An
-unknown outcome ends a scene; the next one begins with new names. What a scene has left behind is looked at
-when the next one begins (``later``): members may have crashed, or got a snapshot, by then. After healing one
-more scene has to come to its end, so that every feature has judged something.
+A workload runs in iterations. An iteration generates calls, updates a simple model, and compares each entire
+response with that model. No other client touches its keys, so no search is needed. An indeterminate outcome
+ends the iteration, and the next one uses new keys. The state that an iteration leaves is verified at the
+start of the next one (``later``), when members may have crashed or installed a snapshot. After healing, one
+more iteration must complete, so every workload checks something.
 
-A feature's calls are in the history as ``kind.call``; what cannot be is the ``error`` of an answered one.
+Calls are recorded in the history as ``kind.call``. An anomaly is the ``error`` of an ok operation.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 _CALL_SECONDS: Final = 2.0
 _LAST_TRIES: Final = 3
-#: Refusals that tell of the cluster's state, or of authentication that is being turned on or off.
+#: Transient errors: they reflect the cluster's state, or authentication being enabled or disabled.
 _PASSING: Final = frozenset(
     error.message
     for error in vars(rpc_errors).values()
@@ -49,7 +49,7 @@ _PASSING: Final = frozenset(
         rpc_errors.AUTH_OLD_REVISION, rpc_errors.USER_EMPTY,
     )
 }  # fmt: skip
-#: Refusals that tell of a lease that has ended, which clocks that leap do at any time.
+#: Errors caused by an expired lease. A clock jump can cause them at any time.
 _ENDED: Final = (
     rpc_errors.LEASE_NOT_FOUND, rpc_errors.MUTEX_SESSION_EXPIRED, rpc_errors.ELECTION_NOT_LEADER,
     rpc_errors.ELECTION_NO_LEADER,
@@ -57,19 +57,19 @@ _ENDED: Final = (
 
 
 class Indeterminate(Exception):
-    """What became of a call is not known, or says nothing; the scene is over."""
+    """A call's outcome is unknown or inconclusive. Ends the iteration."""
 
 
 class Anomaly(Exception):
-    """An answer that cannot be."""
+    """A response that violates the model."""
 
 
 class FeatureClient:
-    """One feature on one client's machine.
+    """One feature workload on one client host.
 
     Args:
-        kind: its name in histories.
-        client: entered; may do everything when authentication is on.
+        kind: The workload's name in histories.
+        client: An open client that has all permissions when authentication is enabled.
     """
 
     def __init__(self, kind: str, recorder: Recorder, setting: ClientContext, client: RpcClient) -> None:
@@ -78,23 +78,24 @@ class FeatureClient:
         self.clock = setting.world.clock
         self.judged = 0
         self.patience = setting.patience
-        self.known_until = inf  # true seconds: what is answered later says nothing
-        self.later: Callable[[], Awaitable[None]] | None = None  # looks at what the last scene has left
-        self.last = False  # nothing is broken any more, and nothing comes after this scene
-        self._doubt = ""  # why the last scene has not come to its end
+        self.known_until = inf  # true time in seconds; later responses are inconclusive
+        # verifies the state that the last iteration left
+        self.later: Callable[[], Awaitable[None]] | None = None
+        self.last = False  # this is the final iteration, and all faults have healed
+        self._doubt = ""  # why the last iteration did not complete
 
     def name(self) -> str:
-        """A name that nobody has had."""
+        """Return a unique key prefix."""
         return f"g/{self.kind}/{self.recorder.time(self.setting.now()):x}"
 
     @property
     def now(self) -> float:
-        """True virtual time, seconds."""
+        """The true virtual time in seconds."""
         return self.setting.now() / 1e9
 
     @property
     def leaping(self) -> bool:
-        """Clocks may leap anywhere: leases end whenever they like."""
+        """Whether clocks may jump, so that leases may expire at any time."""
         return self.fast_clocks >= 1
 
     @property
@@ -107,15 +108,15 @@ class FeatureClient:
     async def ask(
         self, f: str, call: Callable[[], Awaitable[T]], *, key: str = "", value: str | int | None = None
     ) -> T:
-        """Make a call that must succeed; its answer.
+        """Make a call that must succeed, and return its response.
 
         Raises:
-            Doubt: there was none.
-            Wrong: it was refused for what it asked.
+            Indeterminate: There was no conclusive response.
+            Anomaly: The call was rejected.
         """
         answer = await self.answer(f, call, key=key, value=value)
         if isinstance(answer, RpcError):
-            raise Anomaly(f"{f} {key} was refused: {answer}")
+            raise Anomaly(f"{f} {key} was rejected: {answer}")
         return answer
 
     async def refused(
@@ -127,11 +128,11 @@ class FeatureClient:
         key: str = "",
         value: str | int | None = None,
     ) -> None:
-        """Make a call that must be refused so. Raises as ``ask``."""
+        """Make a call that must be rejected with the ``expected`` error. Raises like ``ask``."""
         answer = await self.answer(f, call, key=key, value=value)
         if not isinstance(answer, RpcError):
-            raise Anomaly(f"{f} {key} was not refused as {expected.message!r}, but answered {answer}")
-        self.same(f"the refusal of {f} {key}", answer.message, expected.message)
+            raise Anomaly(f"{f} {key} should fail with {expected.message!r}, but returned {answer}")
+        self.same(f"the error of {f} {key}", answer.message, expected.message)
 
     async def answer(
         self,
@@ -142,10 +143,10 @@ class FeatureClient:
         value: str | int | None = None,
         client: RpcClient | None = None,
     ) -> T | RpcError:
-        """Make a call; its answer, or why it was refused. ``client``: whose it is, if not the feature's own.
+        """Make a call and return its response or error. Pass ``client`` if the call uses another client.
 
         Raises:
-            Doubt: neither is known, or the refusal says nothing about the call.
+            Indeterminate: The outcome is unknown, or the error is transient.
         """
         found: list[T | RpcError] = []
         times = 0
@@ -162,18 +163,19 @@ class FeatureClient:
                 raise
 
         asked = Operation(self.setting.number, f"{self.kind}.{f}", 0, key=key, value=value)
-        await self.recorder.once(asked, act, self.setting.now)  # what is done twice has another answer
+        await self.recorder.once(asked, act, self.setting.now)  # a retry would change the response
         if not found:
             raise Indeterminate(self.recorder.last_error)
         if times > 1:
-            raise Indeterminate("it was asked for again: the first time may have counted, too")
+            raise Indeterminate("the call was retried, and the first attempt may also have taken effect")
         if self.now > self.known_until:
-            raise Indeterminate("the answer came too late to be judged")
+            raise Indeterminate("the response arrived too late to be checked")
         return found[0]
 
     async def together(self, *actions: Callable[[], Awaitable[object]]) -> None:
-        """Do all of these at the same time; when all have ended, raise what one has raised, if any has:
-        what is wrong rather than what is not known."""
+        """Run the actions concurrently to completion, then raise one of their errors, preferring an
+        anomaly.
+        """
         problems: list[Exception] = []
 
         async def act(action: Callable[[], Awaitable[object]]) -> None:
@@ -188,27 +190,27 @@ class FeatureClient:
         if problems:
             raise next((problem for problem in problems if isinstance(problem, Anomaly)), problems[0])
 
-    # -- judging ----------------------------------------------------------------------------------
+    # -- checks -----------------------------------------------------------------------------------
 
     def same(self, what: str, found: object, wanted: object) -> None:
-        """Compare; raises ``Anomaly`` with both when they differ."""
+        """Raise ``Anomaly`` with both values if they differ."""
         self.judged += 1
         if found != wanted:
             raise Anomaly(f"{what}: {_short(found)}, should be {_short(wanted)}")
 
     def must(self, holds: bool, what: str) -> None:
-        """Raise ``Anomaly`` unless it holds."""
+        """Raise ``Anomaly`` unless the condition holds."""
         self.judged += 1
         if not holds:
             raise Anomaly(what)
 
-    # -- scenes -----------------------------------------------------------------------------------
+    # -- iterations -------------------------------------------------------------------------------
 
     async def visit(self, scene: Scene, pause_ms: int) -> None:
-        """Play scenes until ``setting.stop``, and one more in peace; ends early with what is wrong.
+        """Run iterations until ``setting.stop``, then one more without faults. Stop at the first anomaly.
 
         Args:
-            pause_ms: the longest pause between two.
+            pause_ms: The maximum pause between two iterations.
         """
         try:
             while not self.setting.stop.is_set():
@@ -225,13 +227,12 @@ class FeatureClient:
         self.tell("judged", value=self.judged)
 
     def _judge_silence(self) -> None:
-        """No scene comes to its end any more. Clocks may leap, a database may be full, and real machines may
-        take their time."""
+        """Report a liveness violation, unless clock jumps, a full database or slow real hosts explain it."""
         if not self.leaping and self._doubt != rpc_errors.NO_SPACE.message and self.patience <= 1:
-            raise Anomaly(f"nothing comes to an end though all is healed: {self._doubt}")
+            raise Anomaly(f"no iteration completed after all faults had healed: {self._doubt}")
 
     async def _play(self, scene: Scene) -> bool:
-        """True when it came to its end."""
+        """Run one iteration and return whether it completed."""
         try:
             await self._look_back()
             await scene(self)
@@ -257,7 +258,7 @@ class FeatureClient:
             self.known_until = inf
 
     def tell(self, f: str, *, key: str = "", value: str | int | None = None, error: str = "") -> None:
-        """Put something into the history that has just happened; ``error``: it must not have."""
+        """Record an event in the history at the current time. ``error`` marks it as an anomaly."""
         begin, end = (self.recorder.time(self.setting.now()) for _ in range(2))
         number, name = self.setting.number, f"{self.kind}.{f}"
         self.recorder.note(Operation(number, name, begin, end, "ok", key=key, value=value, error=error))
@@ -269,13 +270,13 @@ Scene: TypeAlias = Callable[[FeatureClient], Awaitable[None]]
 async def be_feature(
     kind: str, scene: Scene, pause_ms: int, recorder: Recorder, setting: ClientContext
 ) -> None:
-    """Be one feature until ``setting.stop``, and a few seconds longer."""
+    """Run one feature workload until a few seconds after ``setting.stop``."""
     async with setting.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
         await FeatureClient(kind, recorder, setting, client).visit(scene, pause_ms)
 
 
 def _revision_in(answer: object) -> int:
-    """The revision that an answer's header tells; 0: it has none."""
+    """Return the revision in a response's header, or 0 if it has none."""
     return getattr(getattr(answer, "header", None), "revision", 0)
 
 

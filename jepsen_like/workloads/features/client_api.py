@@ -1,6 +1,6 @@
-"""An ordinary program on ``import tercet``: keys, listings, changes, transactions, leases as scopes.
+"""Exercise the public API (``import tercet``): keys, ranges, watches, transactions and lease scopes.
 
-Nobody else writes its keys, so each answer is known: a plain dictionary and the list of what was done to it.
+No other client writes these keys, so a dict and a list of changes predict every response.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ __all__ = ["play_library"]
 
 T = TypeVar("T")
 
-_NAMES: Final = ("a", "ab", "b/1", "b/2", "é", "\udcff")  # the last is no UTF-8
+_NAMES: Final = ("a", "ab", "b/1", "b/2", "é", "\udcff")  # the last one is not valid UTF-8
 _STEPS: Final = (10, 30)
 _TTL: Final = 8
 _PATIENCE_SECONDS: Final = 3.0
 _TWINS_APART_MS: Final = 8
-_TWINS_TURNS: Final = 2  # of each of those who change or read both keys
-_CHANGES: Final = 6  # by each of two, of the keys that a transaction sums up
+_TWINS_TURNS: Final = 2  # transactions per task in the concurrent tests
+_CHANGES: Final = 6  # changes per writer to the keys that a transaction reads
 
 
 class _Row(msgspec.Struct):
-    """What a key must be; revisions of 0 are not known yet."""
+    """The expected state of a key. A revision of 0 is not known yet."""
 
     value: str
     created: int
@@ -48,7 +48,7 @@ class _Row(msgspec.Struct):
 
 
 async def play_library(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     client = feature.setting.client(request_timeout=2.0, login=LOGIN)
     async with Client(client) as db:
         scene = _Scene(feature, client, db)
@@ -69,7 +69,7 @@ class _Scene:
         self.feature, self.draw, self.client, self.db = feature, feature.draw, client, db
         self.prefix = f"{feature.name()}/"
         self.rows: dict[str, _Row] = {}
-        self.told: list[tuple[str, str | None, bool]] = []  # key, value, whether it was new: as watches tell
+        self.told: list[tuple[str, str | None, bool]] = []  # expected watch events: key, value, created
         self.first = 0  # the revision of the first change
         self.serial = 0
 
@@ -89,7 +89,7 @@ class _Scene:
     # -- the model --------------------------------------------------------------------------------
 
     def _set(self, key: str, value: str, revision: int = 0, lease: int = 0) -> None:
-        """``revision`` 0: not told."""
+        """Model a put. ``revision`` is 0 if the response did not include it."""
         row = self.rows.get(key)
         self.told.append((key, value, row is None))
         self.first = self.first or revision
@@ -97,14 +97,14 @@ class _Scene:
         self.rows[key] = _Row(value, created, revision, version, lease)
 
     def _drop(self, key: str) -> int:
-        """How many were there."""
+        """Model a delete and return the number of deleted keys."""
         if self.rows.pop(key, None) is None:
             return 0
         self.told.append((key, None, False))
         return 1
 
     def _same(self, what: str, found: KeyValue[str] | None, row: _Row | None) -> None:
-        """A key is as it should be; revisions that nobody has told are learnt."""
+        """Compare a key with the model, first filling in revisions that the model does not know."""
         if found is None or row is None:
             self.feature.same(what, found, row)
             return
@@ -120,7 +120,7 @@ class _Scene:
         self._set(key, value, await self._ask("put", partial(self.db.put, key, value), key))
 
     async def put_if(self) -> None:
-        """Put a key if it was not changed since a revision, which is right or not."""
+        """Put a key conditionally, with a matching or a mismatching revision."""
         await self.look()
         key, value = self._key(), self._value()
         row = self.rows.get(key)
@@ -140,7 +140,7 @@ class _Scene:
             self._set(key, value, revision)
 
     async def look(self) -> None:
-        """Ask for one key, in text and in bytes."""
+        """Read one key as text and as bytes."""
         key = self._key()
         self._same(f"{key!r}", await self._ask("entry", partial(self.db.entry, key), key), self.rows.get(key))
         data = key.encode("utf-8", "surrogateescape")
@@ -149,38 +149,36 @@ class _Scene:
         self.feature.same(f"the bytes of {key!r}", found, row.value.encode() if row else None)
 
     async def list_all(self) -> None:
-        """All keys, and no others."""
+        """List and verify all keys."""
         await self._list(self.prefix, 0)
 
     async def list_some(self) -> None:
-        """The first of those that begin alike."""
+        """List and verify the first keys with a prefix."""
         await self._list(self._key(), self.draw.randrange(4))
 
     async def _list(self, prefix: str, limit: int) -> None:
         found = await self._ask("list", partial(self.db.range, prefix=prefix, limit=limit), prefix)
         wanted = sorted(key for key in self.rows if key.startswith(prefix))
         shown = wanted[:limit] if limit else wanted
-        self.feature.same(f"what begins with {prefix!r}", [row.key for row in found], shown)
-        self.feature.same("whether there is more", found.more, len(shown) < len(wanted))
+        self.feature.same(f"the keys with prefix {prefix!r}", [row.key for row in found], shown)
+        self.feature.same("the more flag", found.more, len(shown) < len(wanted))
         for row in found:
             self._same(f"{row.key!r}", row, self.rows[row.key])
 
     async def delete(self) -> None:
-        """Delete a key, or all that begin so."""
+        """Delete a key or a prefix."""
         key = self._key()
         together = self.draw.random() < 0.4
         call = partial(self.db.delete, prefix=key) if together else partial(self.db.delete, key)
         gone = sorted(one for one in self.rows if (one.startswith(key) if together else one == key))
-        self.feature.same(
-            f"how many of {key!r} were deleted", await self._ask("delete", call, key), len(gone)
-        )
+        self.feature.same(f"deleted count for {key!r}", await self._ask("delete", call, key), len(gone))
         for one in gone:
             self._drop(one)
 
     # -- transactions -----------------------------------------------------------------------------
 
     def _condition(self) -> tuple[Compare, bool]:
-        """One, and whether it holds."""
+        """Return a random condition and whether it holds."""
         name = self._key()
         key, row = Key(name), self.rows.get(name)
         version, value = (row.version, row.value) if row else (0, "")
@@ -195,7 +193,7 @@ class _Scene:
         ))  # fmt: skip
 
     async def txn(self) -> None:
-        """Conditions, and operations on one side or the other."""
+        """Run a txn with random conditions and verify the branch that it takes."""
         conditions = [self._condition() for _ in range(self.draw.randrange(3))]
         a, b = (self.prefix + name for name in self.draw.sample(_NAMES, 2))
         value = self._value()
@@ -212,10 +210,10 @@ class _Scene:
             self.feature.same("the results", (results[0], results[2]), (None, self._drop(b)))
         else:
             self._same(f"{b!r}", results[0], self.rows.get(b))
-            self.feature.same("how many were deleted", results[1], self._drop(a))
+            self.feature.same("deleted count", results[1], self._drop(a))
 
     async def transaction(self) -> None:
-        """Move what is in one key to another, with a look at both."""
+        """Move a value from one key to another in a transaction that reads both."""
         source, target = (self.prefix + name for name in self.draw.sample(_NAMES, 2))
         value = self._value()
 
@@ -228,13 +226,13 @@ class _Scene:
         before = [row.value if row else None for row in map(self.rows.get, (source, target))]
         seen = await self._ask("transaction", partial(self.db.transaction, move), source)
         moved = before[0] or value
-        self.feature.same("what a transaction reads", seen, [*before, None, moved])
+        self.feature.same("the reads of a transaction", seen, [*before, None, moved])
         self._set(target, moved)
         self._drop(source)
         await self.list_all()
 
     async def twins(self) -> None:
-        """Two keys that are always changed together are never seen apart, by whoever changes them, too."""
+        """Check isolation: two keys that always change together are equal in every transaction."""
         prefix = f"{self.feature.name()}/"
         a, b = f"{prefix}a", f"{prefix}b"
 
@@ -244,7 +242,7 @@ class _Scene:
             second = await txn.get(b)
             self.feature.same(f"{b!r}, read after {a!r} in one transaction", second, first)
             rows = [row.value for row in await txn.range(prefix=prefix)]
-            self.feature.same("both, read together after that", rows, [first, first] if first else [])
+            self.feature.same("both keys, read as a range after that", rows, [first, first] if first else [])
             return int(first or "0")
 
         async def add(txn: Transaction) -> int:
@@ -259,10 +257,12 @@ class _Scene:
 
         counts: list[int] = []
         await self.feature.together(partial(repeat, add), partial(repeat, add), partial(repeat, seen))
-        self.feature.same("the highest count of the twins", max(counts), 2 * _TWINS_TURNS)
+        self.feature.same("the highest count in the key pair", max(counts), 2 * _TWINS_TURNS)
 
     async def sum_up(self) -> None:
-        """What a transaction writes of a range is what was there at its commit, however that changes."""
+        """Check that a range that a transaction read is unchanged at its commit, despite concurrent
+        writes.
+        """
         prefix, total = f"{self.feature.name()}/", f"{self.feature.name()}-total"
         keys = [f"{prefix}{name}" for name in "abc"]
 
@@ -278,7 +278,7 @@ class _Scene:
         async def change() -> None:
             for _ in range(_CHANGES):
                 key = self.draw.choice(keys)
-                if self.draw.random() < 0.7:  # what is put again begins anew
+                if self.draw.random() < 0.7:  # a later put re-creates the key
                     await self._ask("drop", partial(self.db.delete, key), key)
                 if self.draw.random() < 0.7:
                     await self._ask("add", partial(self.db.put, key, self._value()), key)
@@ -295,21 +295,21 @@ class _Scene:
                 if isinstance(there, RpcError):
                     raise Indeterminate("its revision was compacted")
                 seen = {row.key.decode(): row.value.decode() for row in there.kvs}
-                self.feature.same("what a transaction wrote of a range", written.value, repr(seen))
+                self.feature.same("the range that a transaction recorded", written.value, repr(seen))
 
         await self.feature.together(change, change, judge)
 
     async def _carry_out(self, function: Callable[[Transaction], Awaitable[int]]) -> int:
-        """A transaction fails only when another one succeeds, so it does not fail often."""
+        """Run a transaction. It conflicts only when another one commits, so its retries must suffice."""
         try:
             return await self.db.transaction(function)
         except Conflict as error:
             raise Anomaly(str(error)) from error
 
-    # -- what goes on -----------------------------------------------------------------------------
+    # -- leases and watches -----------------------------------------------------------------------
 
     async def hold_lease(self) -> None:
-        """A key that is there as long as a body runs."""
+        """Check that a leased key exists exactly as long as the lease's scope."""
         if self.feature.leaping:
             return
         key, value = self._key(), self._value()
@@ -319,12 +319,12 @@ class _Scene:
             await self.list_all()
         found = await self._ask("get", partial(self.db.get, key), key)
         if found is not None and not self.feature.last:
-            raise Indeterminate("the cluster was not told that the lease is over")
+            raise Indeterminate("the lease's revocation did not reach the cluster")
         self._drop(key)
-        self.feature.same(f"{key!r}, whose lease is over", found, None)
+        self.feature.same(f"{key!r} after its lease was revoked", found, None)
 
     async def view(self) -> None:
-        """How all is, and how it is once it has changed."""
+        """Verify a view before and after a change."""
         seen = []
         with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
             async for view in self.db.views(prefix=self.prefix):
@@ -333,12 +333,12 @@ class _Scene:
                     break
                 await self.put()
         if scope.cancelled_caught:
-            raise Indeterminate("nothing was told in time")
+            raise Indeterminate("timed out waiting for a view")
         for found, wanted in seen:
             self.feature.same("a view", found, wanted)
 
     async def watch_again(self) -> None:
-        """All changes are told, once and in order."""
+        """Check that a watch delivers all changes once and in order."""
         told: list[Event[str]] = []
         with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
             try:
@@ -351,8 +351,8 @@ class _Scene:
             except (Compacted, WatchCancelled):
                 return
         if scope.cancelled_caught and not self.feature.last:
-            raise Indeterminate("the watch was not told everything in time")
+            raise Indeterminate("timed out waiting for watch events")
         found = [(event.key, event.value, event.created) for event in told]
-        self.feature.same("what a watch tells", found, self.told)
+        self.feature.same("the watch events", found, self.told)
         revisions = [event.revision for event in told]
-        self.feature.same("the revisions of what a watch tells", revisions, sorted(revisions))
+        self.feature.same("the revisions of the watch events", revisions, sorted(revisions))

@@ -1,7 +1,7 @@
-"""Writes that never rest and take long, so that members are killed in the middle of much.
+"""Continuous slow writes, so that members are killed while they have much work in flight.
 
-Each is guarded by a look at a thousand keys that never change: whatever a member does beside applying meets
-it half done. Some numbers after the last one was answered, all that was acknowledged must be there.
+Each write is guarded by a comparison over 1,000 constant keys, so a member's background work is likely to
+overlap with applying it. After a series of writes, every acknowledged write must be visible.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from .base import FeatureClient
 
 __all__ = ["play_rush"]
 
-_NUMBERS: Final = 40  # written in a scene
+_NUMBERS: Final = 40  # writes per iteration
 _KEYS: Final = 1000
-_AT_ONCE: Final = 100  # puts in a transaction; etcd takes 128
+_AT_ONCE: Final = 100  # puts per transaction; etcd allows 128
 _LEDGER: Final = (b"g/rush/ledger/", b"g/rush/ledger0")
 
 
 async def play_rush(feature: FeatureClient) -> None:
-    """Write number after number into a key, and read the last one."""
+    """Write consecutive numbers to a key, then verify the last one."""
     client, key = feature.client, feature.name()
     there = await feature.ask("count", partial(client.get, _LEDGER[0], range_end=_LEDGER[1], count_only=True))
     if there.count < _KEYS:
@@ -38,7 +38,7 @@ async def play_rush(feature: FeatureClient) -> None:
 
 
 async def _open_ledger(feature: FeatureClient) -> None:
-    """Write the keys that never change; that they are there already does not matter."""
+    """Write the constant keys. Idempotent."""
     for first in range(0, _KEYS, _AT_ONCE):
         puts = [Put(_LEDGER[0] + b"%04d" % number, b"") for number in range(first, first + _AT_ONCE)]
         await feature.ask("open", partial(feature.client.txn, [], puts), value=first)

@@ -1,4 +1,4 @@
-"""Keys that one feature alone writes: what they are, and every event that watches must tell of them."""
+"""A model of the keys that one feature workload owns: their state and their watch events."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ __all__ = ["KvModel", "Told"]
 
 _WATCH_SECONDS = 3.0
 
-#: An event as it is compared: revision, key, and what the key is then; None: gone.
+#: An event in comparable form: revision, key, and the new state (None if deleted).
 Told = tuple[int, bytes, KeyValue | None]
 
 
 class KvModel:
-    """The model of all keys below a name, written from etcd's rules.
+    """A model of all keys under a prefix, following etcd's rules.
 
-    ``rows`` is what is there now; ``revision`` the last one at which anything changed; ``seen`` the last
-    one at which all were found as they should be.
+    ``rows`` is the current state. ``revision`` is the revision of the last change. ``seen`` is the last
+    revision at which a read matched the model.
     """
 
     def __init__(self, feature: FeatureClient, name: str) -> None:
@@ -40,14 +40,14 @@ class KvModel:
 
     @property
     def end(self) -> bytes:
-        """Where the range of these keys ends."""
+        """The end of the key range."""
         return prefix_end(self.prefix)
 
     def key(self, name: str | int) -> bytes:
         return self.prefix + str(name).encode()
 
     def put(self, key: bytes, value: bytes | None, lease: int | None, revision: int) -> None:
-        """A put was done; None keeps what is there."""
+        """Model a put. A ``value`` or ``lease`` of None keeps the old one."""
         self._advance(revision, again=any(event[:2] == (revision, key) for event in self._events))
         before = self.rows.get(key)
         row = KeyValue(
@@ -62,14 +62,14 @@ class KvModel:
         self._events.append((revision, key, row))
 
     def delete(self, keys: Iterable[bytes], revision: int) -> None:
-        """These keys were deleted, in one revision."""
+        """Model the deletion of these keys in one revision."""
         for key in sorted(keys):
             self._advance(revision)
             del self.rows[key]
             self._events.append((revision, key, None))
 
     def on_lease(self, lease: int) -> list[bytes]:
-        """The keys that hang on a lease, sorted."""
+        """Return the keys attached to a lease, sorted."""
         return sorted(key for key, row in self.rows.items() if row.lease == lease)
 
     def _advance(self, revision: int, again: bool = False) -> None:
@@ -79,36 +79,36 @@ class KvModel:
         self._first = self._first or revision
         self.revision = revision
 
-    # -- looking ----------------------------------------------------------------------------------
+    # -- verification -----------------------------------------------------------------------------
 
     async def look(self) -> None:
-        """Read all of them; they must be as they should."""
+        """Read all keys and compare them with the model."""
         self.compare(await self.read())
 
     async def read(self) -> GetResult:
-        """All of them, as the cluster says."""
+        """Read all keys from the cluster."""
         client = self.feature.client
         return await self.feature.ask(
             "range", lambda: client.get(self.prefix, range_end=self.end), key=self.prefix.decode()
         )
 
     def compare(self, found: GetResult) -> None:
-        """An answer that shows all of them."""
+        """Compare a response that covers all keys with the model."""
         self.feature.same("the keys", found.kvs, self.in_order())
-        self.feature.same("their count", found.count, len(self.rows))
+        self.feature.same("the key count", found.count, len(self.rows))
         self.seen = found.header.revision
 
     @property
     def revisions(self) -> list[int]:
-        """At which something changed, in order."""
+        """The revisions with changes, in order."""
         return sorted({event[0] for event in self._events})
 
     def events(self, start: bytes, end: bytes, since: int) -> list[Told]:
-        """What a watch of [start, end) must tell of revisions from ``since`` on."""
+        """Return the expected events of a watch on [start, end) from revision ``since``."""
         return [event for event in self._events if event[0] >= since and start <= event[1] < end]
 
     def at(self, revision: int) -> tuple[KeyValue, ...]:
-        """What was there at a revision, sorted by key."""
+        """Return the keys at a revision, sorted."""
         rows = {key: row for when, key, row in self._events if when <= revision}
         return tuple(row for _, row in sorted(rows.items()) if row is not None)
 
@@ -116,7 +116,7 @@ class KvModel:
         return tuple(self.rows[key] for key in sorted(self.rows))
 
     async def watch_again(self) -> None:
-        """Have a watch tell all that happened; from where the past begins when some of it is compacted."""
+        """Replay all events with a watch and verify them. Skip the revisions that were compacted."""
         if not self._events:
             return
         told: list[Told] = []
@@ -129,17 +129,22 @@ class KvModel:
                 except Compacted as gone:
                     oldest = gone.compact_revision
                     self.feature.tell("compacted", value=oldest)
-                    self.feature.must(oldest > since, f"a watch from {since} was ended, {oldest} is there")
+                    self.feature.must(
+                        oldest > since,
+                        f"a watch from {since} was canceled, but the compact revision is {oldest}",
+                    )
                     since = oldest
                     told.clear()
                 except (WatchCancelled, OutcomeUnknown):
                     return
         if scope.cancelled_caught and not self.feature.last:
-            raise Indeterminate("the watch was not told everything in time")
-        self.feature.same(f"what a watch from {since} tells", told, self.events(self.prefix, self.end, since))
+            raise Indeterminate("timed out waiting for watch events")
+        self.feature.same(
+            f"the events of a watch from {since}", told, self.events(self.prefix, self.end, since)
+        )
 
     async def _watch(self, since: int, told: list[Told]) -> None:
-        """Add to ``told`` what a watch tells of the revisions from ``since`` on. Raises as watches do."""
+        """Append the events from revision ``since`` on to ``told``. Propagates the errors of the watch."""
         client = self.feature.client
         async with client.watch(self.prefix, range_end=self.end, start_revision=since) as watch:
             while not told or told[-1][0] < self.revision:

@@ -1,9 +1,9 @@
-"""Long reads: many keys, now and in the past, while they change and their history is compacted.
+"""Long range reads at current and older revisions, concurrent with writes and compactions.
 
-A scene writes many keys at once and remembers what there was at each revision. Then several things happen at
-the same time: reads at different revisions, in order or not, whole or limited, alone or in a transaction; a
-change; a compaction. Each answer must be what there was at its revision. Small pages and windows
-(``roster.Invitation``) make the reads last while the rest goes on.
+An iteration writes many keys at once and remembers the state at each revision. It then runs a change, a
+compaction and several reads concurrently. The reads vary in revision, sort order and limit, and some are in
+transactions. Each response must match the state at its revision. Small pages and flow-control windows
+(``registry.FeatureSpec``) make the reads overlap with the other operations.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ __all__ = ["play_readers"]
 
 _KEYS: Final = 30
 _ROUNDS: Final = (3, 9)
-_AT_ONCE: Final = (2, 6)  # reads
+_AT_ONCE: Final = (2, 6)  # concurrent reads
 _SLOW_READS: Final = (1, 4)
-_PAUSE_MS: Final = 60  # of a reader, in which what is compacted is dropped
+_PAUSE_MS: Final = 60  # a reader's pause, during which compacted data is removed
 _LIMITS: Final = (0, 0, 0, 1, 7, _KEYS - 1)
-_FILLING: Final = (0, 0, 40, 300)  # bytes that values have beside their number
-_RECENT: Final = 4  # of the revisions with changes; older ones are mostly compacted
+_FILLING: Final = (0, 0, 40, 300)  # padding bytes per value
+_RECENT: Final = 4  # recent revisions to read at; older ones are usually compacted
 
 _Rows = tuple[KeyValue, ...]
 
 
 async def play_readers(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     scene = _Scene(feature)
     await scene.change(_KEYS)
     for _ in range(feature.draw.randrange(*_ROUNDS)):
@@ -57,7 +57,9 @@ async def play_readers(feature: FeatureClient) -> None:
 
 
 class _SlowRead:
-    """A range as a stream, of which the client first takes one piece alone: the member has to wait."""
+    """A streamed range whose client pauses after the first chunk, which applies backpressure to the
+    member.
+    """
 
     def __init__(self, feature: FeatureClient, asked: Get) -> None:
         self.feature, self.asked = feature, asked
@@ -65,14 +67,14 @@ class _SlowRead:
         self._pieces: list[bytes] = []
 
     async def begin(self) -> None:
-        """Take the first piece. Raises as calls do."""
+        """Receive the first chunk. Propagates RPC errors."""
         connection = await self.feature.client.connection()
         self._call = connection.start(RANGE_STREAM, self.feature.client.metadata)
         self._call.send(self.asked.request().SerializeToString(), end=True)
         await self._take()
 
     async def finish(self) -> GetResult:
-        """Take the others; the whole answer. Raises as calls do."""
+        """Receive the remaining chunks and return the whole response. Propagates RPC errors."""
         while await self._take():
             pass
         return read_get(rpc.RangeStreamResponse.FromString(b"".join(self._pieces)).range_response)
@@ -83,10 +85,10 @@ class _SlowRead:
             piece = await self._call.receive()
             self._pieces.append(piece or b"")
             return piece is not None
-        raise OutcomeUnknown("the rest of the answer did not come in time")
+        raise OutcomeUnknown("timed out waiting for the rest of the response")
 
     def leave(self) -> None:
-        """Want no more of it."""
+        """Cancel the stream."""
         if self._call is not None:
             self._call.cancel()
 
@@ -96,19 +98,20 @@ class _Scene:
         self.feature, self.draw, self.client = feature, feature.draw, feature.client
         self.keys = KvModel(feature, feature.name())
         self.serial = 0
-        self._revisions: list[int] = []  # at which something changed
-        self._states: list[_Rows] = []  # what there was from then on
-        self._answers: list[tuple[Get, int, GetResult]] = []  # to be judged: what, the answer's revision, it
+        self._revisions: list[int] = []  # revisions with changes
+        self._states: list[_Rows] = []  # the state from each of those revisions on
+        # unchecked reads: request, header revision, response
+        self._answers: list[tuple[Get, int, GetResult]] = []
 
     async def finish(self) -> None:
-        """All is as it was left, and a watch tells of it."""
+        """Verify the keys and their watch events."""
         await self.keys.look()
         await self.keys.watch_again()
 
     # -- changes ----------------------------------------------------------------------------------
 
     async def change(self, count: int) -> None:
-        """Put most of so many keys and delete the others, in one revision."""
+        """Change ``count`` keys in one revision: put most of them and delete the others."""
         steps: list[Put | Delete] = []
         for number in self.draw.sample(range(_KEYS), count):
             key = self.keys.key(f"{number:02}")
@@ -127,14 +130,16 @@ class _Scene:
         self._states.append(self.keys.in_order())
 
     async def change_and_compact(self, *, waits: bool = True) -> None:
-        """Change some keys, and forget what reads that are under way have yet to come to; ``waits``: perhaps
-        until it is dropped, which takes as long as they do."""
+        """Change some keys, then compact revisions that in-flight reads still need.
+
+        If ``waits`` is true, the compaction may be physical, which blocks until those reads finish.
+        """
         await self.change(self.draw.randrange(1, _KEYS))
         revision = self.draw.choice((self._revisions[-1], *self._revisions[-_RECENT:]))
         await self._compact(revision, physical=waits and self.draw.random() < 0.5)
 
     async def _compact(self, revision: int, *, physical: bool) -> None:
-        """Not in the end, when others need the past to come to theirs."""
+        """Compact, except in the final iteration, when other workloads need the history to finish."""
         if self.feature.last:
             return
         self.feature.recorder.compacting([(self.feature.recorder.time(self.feature.setting.now()), revision)])
@@ -144,7 +149,7 @@ class _Scene:
     # -- reads ------------------------------------------------------------------------------------
 
     async def do_all_at_once(self) -> None:
-        """Reads, a change and a compaction; then the reads are judged."""
+        """Run reads, a change and a compaction concurrently, then check the reads."""
         actions: list[Callable[[], Awaitable[None]]] = [
             self.draw.choice((self.read, self.read, self.read_together))
             for _ in range(self.draw.randrange(*_AT_ONCE))
@@ -153,7 +158,7 @@ class _Scene:
         self._judge()
 
     async def read_the_edge(self) -> None:
-        """What a compaction leaves: everything at its own revision, and every event from there on."""
+        """Check that a compaction keeps the state at its own revision and every event from there on."""
         if self.draw.random() < 0.4:
             revision = self._revisions[-1]
             await self._compact(revision, physical=True)
@@ -162,8 +167,7 @@ class _Scene:
             await self.keys.watch_again()
 
     async def read_slowly(self) -> None:
-        """Begin to read everything, several times; while others change and compact it, take the rest of one
-        answer after the other."""
+        """Start several streamed reads, then finish them one by one between changes and compactions."""
         begun: list[_SlowRead] = []
         try:
             for _ in range(self.draw.randrange(*_SLOW_READS)):
@@ -188,7 +192,7 @@ class _Scene:
         self._judge()
 
     async def save(self) -> None:
-        """A snapshot has what there was at its revision; the member that gives it may be behind."""
+        """Check that a snapshot matches the state at its revision. The member that serves it may lag."""
         found = await self.feature.answer("save", partial(save_keys, self.client, self.keys.prefix))
         if isinstance(found, RpcError):
             raise found
@@ -196,7 +200,7 @@ class _Scene:
         self.feature.same(f"the keys of a snapshot of revision {revision}", rows, self._rows_at(revision))
 
     async def read(self) -> None:
-        """One range, of some kind."""
+        """Read a random range."""
         await self._read(self._some_range())
 
     async def _read(self, asked: Get) -> None:
@@ -213,9 +217,9 @@ class _Scene:
             self._answers.append((asked, found.header.revision, found))
 
     async def read_together(self) -> None:
-        """Several ranges in one transaction, which is of one revision."""
+        """Read several ranges in one transaction, which must see a single revision."""
         asked = [self._some_range() for _ in range(self.draw.randrange(1, 4))]
-        # One that may be stale makes no stale transaction.
+        # A transaction is linearizable unless all of its reads are serializable.
         asked[1:] = [msgspec.structs.replace(one, serializable=True) for one in asked[1:]]
         call, known = partial(self.client.txn, (), asked), self._revisions[-1]
         found = await self.feature.answer("txn", call, value=len(asked))
@@ -242,7 +246,7 @@ class _Scene:
             sort_target=self.draw.choice(("key", "value")) if order else "key",
         )  # fmt: skip
 
-    # -- judging ----------------------------------------------------------------------------------
+    # -- checks -----------------------------------------------------------------------------------
 
     def _judge(self) -> None:
         answers, self._answers = self._answers, []
@@ -250,12 +254,12 @@ class _Scene:
             at = asked.revision or revision
             rows = [row for row in self._rows_at(at) if asked.key <= row.key < asked.range_end]
             wanted = _shown(asked, rows)
-            self.feature.same(f"the answer to {asked} at revision {at}", found.kvs, wanted)
+            self.feature.same(f"the response to {asked} at revision {at}", found.kvs, wanted)
             self.feature.same(f"the count of {asked} at revision {at}", found.count, len(rows))
-            self.feature.same(f"whether {asked} leaves some out", found.more, len(wanted) < len(rows))
+            self.feature.same(f"the more flag of {asked}", found.more, len(wanted) < len(rows))
 
     def _must_be_new(self, revision: int, known: int) -> None:
-        """An answer shows at least what was known when it was asked for."""
+        """Check that a response is at least as recent as the last write acknowledged before the request."""
         self.feature.must(revision >= known, f"revision {revision} was read after {known} was written")
 
     def _rows_at(self, revision: int) -> _Rows:
@@ -264,7 +268,7 @@ class _Scene:
 
 
 def _shown(asked: Get, rows: Sequence[KeyValue]) -> _Rows:
-    """What an answer shows of these rows, which are sorted by key."""
+    """Return the expected result of a request for these rows, which are sorted by key."""
     by = attrgetter(asked.sort_target)
     found = sorted(rows, key=by, reverse=asked.sort_order == "descend")
     if asked.limit:
@@ -275,6 +279,6 @@ def _shown(asked: Get, rows: Sequence[KeyValue]) -> _Rows:
 
 
 def _only_compacted(answer: object) -> None:
-    """Others compact, too; nothing else may be refused."""
+    """Raise any error except a compaction error, which other clients' compactions may cause."""
     if isinstance(answer, RpcError) and answer != rpc_errors.COMPACTED:
         raise answer

@@ -1,8 +1,8 @@
-"""The last moments of leases: who renews one, or hangs a key on it, while it ends.
+"""Race renewals and puts against the expiry or revocation of a lease.
 
-Several leases run out one shortly after the other, and each is asked for at about its end. Who was told that
-a lease goes on can rely on it: its key is there for as long as was promised. Who was told that it is gone has
-no use for it any more: nothing hangs on it, and nobody gets it back.
+Several leases expire in quick succession, and each is renewed at about its deadline. If a renewal succeeds,
+the lease's key must exist for the full TTL. If the lease is reported as expired, it must have no keys and
+must never come back.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from .base import FeatureClient
 
 __all__ = ["play_endings"]
 
-_TTL: Final = 2  # seconds, the shortest there is
+_TTL: Final = 2  # seconds; the minimum TTL
 _LEASES: Final = 4
-#: Between two ends: a leader that ends one looks for others half a second later.
+#: Time between two expiries. After expiring a lease, the leader checks again 0.5 s later.
 _APART_SECONDS: Final = 0.6
-#: When a lease is asked for, from its end on as its owner counts it; the way to the leader takes time, too.
+#: Offset of a renewal from the deadline as the client computes it, allowing for network latency.
 _AROUND_SECONDS: Final = (-0.008, -0.001)
-_SETTLED_SECONDS: Final = 0.2  # for what was under way
+_SETTLED_SECONDS: Final = 0.2  # for in-flight requests to finish
 
 
 class _Lease(msgspec.Struct):
-    """``lives``: until when somebody was promised that it does, true seconds."""
+    """``lives`` is the true time in seconds until which the lease is guaranteed to exist."""
 
     id: int
     key: bytes
@@ -38,19 +38,19 @@ class _Lease(msgspec.Struct):
 
 
 async def play_endings(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     name = feature.name()
     await feature.together(*(partial(_live, feature, name, number) for number in range(_LEASES)))
 
 
 async def _live(feature: FeatureClient, name: str, number: int) -> None:
-    """The life of one lease, from its grant on."""
+    """Grant one lease and race its expiry."""
     await feature.clock.sleep(number * _APART_SECONDS)
     granted = await feature.ask("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
     lease = _Lease(granted.id, f"{name}/{number}".encode())
     put = partial(feature.client.put, lease.key, b"", lease=lease.id)
     await feature.ask("put", put, key=lease.key.decode(), value=lease.id)
-    await _renew(feature, lease)  # the leader may have noticed the grant late; from now on its end is known
+    await _renew(feature, lease)  # the leader may have seen the grant late; a renewal fixes the deadline
     ends = feature.now + granted.ttl
     await feature.clock.sleep(max(0.0, ends + feature.draw.uniform(*_AROUND_SECONDS) - feature.now))
     await _renew(feature, lease)
@@ -61,10 +61,10 @@ async def _live(feature: FeatureClient, name: str, number: int) -> None:
 
 
 async def _renew(feature: FeatureClient, lease: _Lease) -> bool:
-    """Whether it goes on."""
+    """Renew the lease and return whether it is still alive."""
     asked = feature.now
     ttl = await feature.ask("renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id)
-    feature.must(not ttl or not lease.gone, f"lease {lease.id} was gone, and lives again")
+    feature.must(not ttl or not lease.gone, f"lease {lease.id} was renewed after it had ended")
     if ttl:
         lease.lives = asked + ttl * (1 - feature.fast_clocks)
     else:
@@ -73,17 +73,17 @@ async def _renew(feature: FeatureClient, lease: _Lease) -> bool:
 
 
 async def _look(feature: FeatureClient, lease: _Lease) -> None:
-    """The key is there if that was promised, and nothing brings back what is gone."""
+    """Check that a renewed lease has its key and that an expired lease stays expired."""
     if lease.gone:
         await _renew(feature, lease)
         return
     found = await feature.ask("get", partial(feature.client.get, lease.key), key=lease.key.decode())
     if feature.now < lease.lives:
-        feature.same(f"how many keys lease {lease.id} has, which was renewed", found.count, 1)
+        feature.same(f"the key count of renewed lease {lease.id}", found.count, 1)
 
 
 async def _end_and_use(feature: FeatureClient, lease: _Lease) -> None:
-    """Revoke a lease while somebody renews it and puts another key on it: nothing of it stays."""
+    """Revoke a lease concurrently with a renewal and a put. Neither the lease nor its keys may survive."""
     late = lease.key + b"/late"
 
     async def put() -> None:
@@ -104,10 +104,10 @@ async def _end_and_use(feature: FeatureClient, lease: _Lease) -> None:
     await _renew(feature, lease)
     call = partial(feature.client.get, lease.key, range_end=late + b"\0")
     found = await feature.ask("range", call, key=lease.key.decode())
-    feature.same(f"the keys of lease {lease.id}, which is gone", found.kvs, ())
+    feature.same(f"the keys of revoked lease {lease.id}", found.kvs, ())
 
 
 def _only_gone(answer: object) -> None:
-    """Nothing is refused but for the lease's end."""
+    """Raise any error except "lease not found"."""
     if isinstance(answer, RpcError) and answer != rpc_errors.LEASE_NOT_FOUND:
         raise answer

@@ -1,8 +1,8 @@
-"""Leases: keys that move between them, are put without one, lose theirs, and go with them.
+"""Lease attachment and expiry: keys are attached, moved, detached, and deleted with their leases.
 
-A scene holds a few long leases and changes what hangs on them; now and then a short one is kept alive, by
-hand or by the client's own keeper, and left to end. Nothing dies before its time, by the true clock and the
-share by which clocks may run fast, nor lives longer than its time and an election once all is healed.
+An iteration holds a few long leases and changes their keys. Occasionally it keeps a short lease alive,
+manually or with the client's keepalive task, and then lets it expire. No lease may expire early, measured in
+true time and allowing for fast clocks. After healing, none may outlive its TTL plus an election.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ from .lease_expiry import play_endings
 __all__ = ["play_leases"]
 
 _TTLS: Final = (8, 30)
-_SHORT: Final = 2  # seconds, of a lease that is left to end
+_SHORT: Final = 2  # TTL in seconds of a lease that is left to expire
 _STEPS: Final = (8, 24)
-_ENDINGS: Final = 0.3  # so many scenes are about the last moments
-_LATE_SECONDS: Final = 3.0  # an election, and the bound of a sweep
+_EXPIRY_FRACTION: Final = 0.3  # fraction of iterations that race a lease's expiry
+_LATE_SECONDS: Final = 3.0  # an election plus the expiry sweep interval
 _TTL_PATH: Final = "/etcdserverpb.Lease/LeaseTimeToLive"
 
 
 class _Lease(msgspec.Struct):
-    """``lives``: until when it surely does, true seconds."""
+    """``lives`` is the true time in seconds until which the lease is guaranteed to exist."""
 
     id: int
     ttl: int
     lives: float = 0.0
-    seen: list[tuple[int, int, int, float]] = []  # member, term, seconds left, when it was asked
+    seen: list[tuple[int, int, int, float]] = []  # member, term, remaining seconds, request time
 
 
 async def play_leases(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     if feature.leaping:
-        feature.judged += 1  # clocks that leap end any lease at any time: there is nothing to know
-        raise Indeterminate("clocks leap")
-    if feature.draw.random() < _ENDINGS:
+        feature.judged += 1  # a clock jump can expire any lease at any time, so nothing can be checked
+        raise Indeterminate("clocks may jump")
+    if feature.draw.random() < _EXPIRY_FRACTION:
         await play_endings(feature)
         return
     scene = _Scene(feature)
@@ -72,7 +72,7 @@ class _Scene:
         self.feature, self.draw, self.client = feature, feature.draw, feature.client
         self.keys = KvModel(feature, feature.name())
         self.leases: dict[int, _Lease] = {}
-        self.gone: list[int] = []  # that were revoked
+        self.gone: list[int] = []  # revoked leases
         self.serial = 0
 
     def _value(self) -> bytes:
@@ -83,27 +83,27 @@ class _Scene:
         return self.keys.key(self.draw.randrange(6))
 
     def _any(self) -> int:
-        """One of the leases, or none."""
+        """Return a random lease ID, or 0 for no lease."""
         return self.draw.choice([0, *self.leases])
 
     def _trust(self, lease: _Lease, asked: float) -> None:
-        """It was granted or renewed after ``asked``."""
+        """Record a grant or renewal that was sent at time ``asked``."""
         lease.seen.clear()
         self._live(lease, asked + lease.ttl * (1 - self.feature.fast_clocks))
 
     def _live(self, lease: _Lease, until: float) -> None:
-        """It surely lives until then; what is answered when any may have ended says nothing."""
+        """Set the guaranteed lifetime. Responses after the earliest possible expiry are inconclusive."""
         lease.lives = until
         self.feature.known_until = min((one.lives for one in self.leases.values()), default=inf)
 
     async def stay_alive(self) -> None:
-        """Renew what might end during the next call."""
+        """Renew the leases that could expire during the next call."""
         for lease in list(self.leases.values()):
             if lease.lives < self.feature.now + 2 * self.client.request_timeout + 1:
                 await self.renew(lease)
 
     async def finish(self) -> None:
-        """All is as it was left; then everything ends."""
+        """Verify the state, then revoke all leases."""
         await self.stay_alive()
         await self.keys.look()
         await self.keys.watch_again()
@@ -115,23 +115,23 @@ class _Scene:
     # -- steps ------------------------------------------------------------------------------------
 
     async def grant(self, ttl: int = 0) -> _Lease:
-        """Grant a lease, perhaps under an id of one's own, which then is taken."""
+        """Grant a lease. If the client chose the ID, check that a second grant with that ID fails."""
         wanted = ttl or self.draw.randrange(*_TTLS)
         own = self.draw.getrandbits(60) + 1 if self.draw.random() < 0.4 else 0
         call = partial(self.client.lease_grant, wanted, lease_id=own)
         asked = self.feature.now
         granted = await self.feature.ask("grant", call, value=wanted)
         self.feature.same("the granted TTL", granted.ttl, wanted)
-        self.feature.must(granted.id not in self.leases, f"the id {granted.id} was given out twice")
+        self.feature.must(granted.id not in self.leases, f"lease ID {granted.id} was granted twice")
         lease = self.leases[granted.id] = _Lease(granted.id, granted.ttl)
         self._trust(lease, asked)
         if own:
-            self.feature.same("the lease's id", granted.id, own)
+            self.feature.same("the lease ID", granted.id, own)
             await self.feature.refused("grant", call, rpc_errors.LEASE_EXISTS, value=own)
         return lease
 
     async def put(self, on: int | None = None) -> None:
-        """Put a key with or without a lease: it hangs there alone from now on."""
+        """Put a key with or without a lease, which detaches it from its previous lease."""
         key, value, lease = self._key(), self._value(), self._any() if on is None else on
         call = partial(self.client.put, key, value, lease=lease, prev_kv=True)
         done = await self.feature.ask("put", call, key=key.decode(), value=lease)
@@ -139,13 +139,13 @@ class _Scene:
         self.keys.put(key, value, lease, done.header.revision)
 
     async def put_on_nothing(self) -> None:
-        """A lease that is gone takes no keys."""
+        """Check that a put on a missing lease is rejected."""
         lease = self.draw.choice(self.gone) if self.gone else 77
         call = partial(self.client.put, self._key(), b"lost", lease=lease)
         await self.feature.refused("put", call, rpc_errors.LEASE_NOT_FOUND, value=lease)
 
     async def move(self) -> None:
-        """Change a key's lease or its value alone, several keys in one transaction."""
+        """Change only the lease or only the value of several keys in one transaction."""
         if not self.keys.rows:
             return
         chosen = self.draw.sample(sorted(self.keys.rows), self.draw.randint(1, min(3, len(self.keys.rows))))
@@ -156,13 +156,13 @@ class _Scene:
             else:
                 puts.append(Put(key, self._value(), ignore_lease=True))
         done = await self.feature.ask("move", partial(self.client.txn, (), puts), key=chosen[0].decode())
-        self.feature.same("its answers", [type(one) for one in done.responses], [PutResult] * len(puts))
+        self.feature.same("the txn responses", [type(one) for one in done.responses], [PutResult] * len(puts))
         for put in puts:
             value, lease = (None, put.lease) if put.ignore_value else (put.value, None)
             self.keys.put(put.key, value, lease, done.header.revision)
 
     async def compare(self) -> None:
-        """A transaction that asks on which lease a key hangs."""
+        """Run a transaction that compares a key's lease."""
         key, lease = self._key(), self._any()
         row = self.keys.rows.get(key)
         when = [Compare.lease(key, "=", lease)]
@@ -173,7 +173,7 @@ class _Scene:
             value=lease,
         )
         holds = (row.lease if row else 0) == lease
-        self.feature.same(f"whether {key!r} hangs on {lease}", done.succeeded, holds)
+        self.feature.same(f"whether {key!r} is attached to lease {lease}", done.succeeded, holds)
         if holds and row:
             self.keys.delete([key], done.header.revision)
 
@@ -184,31 +184,31 @@ class _Scene:
         found = [other for other in self.keys.rows if (other >= key if end else other == key)]
         call = partial(self.client.delete, key, range_end=end)
         done = await self.feature.ask("delete", call, key=key.decode())
-        self.feature.same("how many were deleted", done.deleted, len(found))
+        self.feature.same("deleted count", done.deleted, len(found))
         self.keys.delete(found, done.header.revision)
 
     async def revoke(self, lease: _Lease | None = None) -> None:
-        """End a lease with all that hangs on it."""
+        """Revoke a lease, which deletes its keys."""
         if not self.leases:
             return
         lease = lease or self.draw.choice(list(self.leases.values()))
         await self.feature.ask("revoke", partial(self.client.lease_revoke, lease.id), value=lease.id)
         if not await self._end(lease, self.client.request_timeout):
-            raise Indeterminate("no event in time")
+            raise Indeterminate("timed out waiting for the delete event")
         call = partial(self.client.lease_revoke, lease.id)
         await self.feature.refused("revoke", call, rpc_errors.LEASE_NOT_FOUND, value=lease.id)
 
     async def _end(self, lease: _Lease, patience: float) -> bool:
-        """Its keys go together, at a revision that a watch tells; False when nothing was told in time."""
+        """Watch for the atomic deletion of a lease's keys. Return False on timeout."""
         if keys := self.keys.on_lease(lease.id):
             with self.feature.clock.timeout(patience) as scope:
-                # Not from longer ago than need be: members may compact by themselves.
+                # Start as late as possible, because members may auto-compact.
                 since = max(self.keys.rows[keys[0]].mod_revision, self.keys.seen) + 1
                 async with self.client.watch(keys[0], start_revision=since) as watch:
                     event = (await watch.receive()).events[0]
             if scope.cancelled_caught:
                 return False
-            self.feature.same(f"what became of {keys[0]!r}", event.kind, "delete")
+            self.feature.same(f"the event for {keys[0]!r}", event.kind, "delete")
             self.keys.delete(keys, event.kv.mod_revision)
         del self.leases[lease.id]
         self.gone.append(lease.id)
@@ -218,7 +218,7 @@ class _Scene:
     # -- time -------------------------------------------------------------------------------------
 
     async def renew(self, lease: _Lease | None = None) -> None:
-        """Renew a lease by hand."""
+        """Renew a lease manually."""
         if not self.leases:
             return
         lease = lease or self.draw.choice(list(self.leases.values()))
@@ -227,12 +227,12 @@ class _Scene:
             "renew", partial(self.client.lease_keep_alive_once, lease.id), value=lease.id
         )
         if not ttl and self.feature.now > lives:
-            raise Indeterminate("it was too late")
+            raise Indeterminate("the renewal came too late")
         self.feature.same("the renewed TTL", ttl, lease.ttl)
         self._trust(lease, asked)
 
     async def time_to_live(self, lease: _Lease | None = None) -> None:
-        """Ask what hangs on a lease, and how long it lives: no longer than before, under the same leader."""
+        """Verify a lease's keys and remaining TTL, which must not grow under the same leader."""
         if not self.leases:
             return
         lease = lease or self.draw.choice(list(self.leases.values()))
@@ -243,7 +243,7 @@ class _Scene:
         found = await self.feature.ask("ttl", call, value=lease.id)
         same = self.feature.same
         same(f"the keys of lease {lease.id}", list(found.keys), self.keys.on_lease(lease.id))
-        same("the lease asked for", (found.ID, found.grantedTTL), (lease.id, lease.ttl))
+        same("the lease's ID and granted TTL", (found.ID, found.grantedTTL), (lease.id, lease.ttl))
         least = floor(lease.lives - self.feature.now) - 1
         self.feature.must(
             least <= found.TTL <= lease.ttl, f"{found.TTL} s left, should be {least} to {lease.ttl}"
@@ -252,44 +252,47 @@ class _Scene:
         self._must_shrink(lease)
 
     def _must_shrink(self, lease: _Lease) -> None:
-        """Three answers of one member in one term: the last two come from one leader."""
+        """Check that the TTL decreases. Of 3 responses from one member and term, the last 2 share a
+        leader.
+        """
         if len(lease.seen) < 3 or len({one[:2] for one in lease.seen[-3:]}) > 1:
             return
         (_, _, before, first), (_, _, now, second) = lease.seen[-2:]
         most = before + 1 - floor((second - first - self.client.request_timeout) * 0.9)
         self.feature.must(
-            now <= min(before, most), f"{before} s were left, and {second - first:.3f} s later {now}"
+            now <= min(before, most),
+            f"the remaining TTL was {before} s, and {second - first:.3f} s later it was {now} s",
         )
 
     async def list_all(self) -> None:
-        """The list has every lease that lives, and none that was revoked."""
+        """Check that the lease list has every live lease and no revoked one."""
         found = await self.feature.ask("list", self.client.leases)
         self.feature.must(
-            set(self.leases) <= set(found), f"of {list(self.leases)} some are missing in {found}"
+            set(self.leases) <= set(found), f"some of the leases {list(self.leases)} are missing from {found}"
         )
         self.feature.must(
-            not set(self.gone) & set(found), f"of {self.gone}, all revoked, some are in {found}"
+            not set(self.gone) & set(found), f"some of the revoked leases {self.gone} are listed in {found}"
         )
-        self.feature.same("how often each is listed", len(found), len(set(found)))
+        self.feature.same("the length of the lease list", len(found), len(set(found)))
 
     async def let_one_end(self) -> None:
-        """Keep a short lease alive with the client's keeper, then let it end: not early, and not late."""
+        """Keep a short lease alive with ``KeepAlive``, then check that it expires neither early nor late."""
         feature = self.feature
         lease = await self.grant(_SHORT)
         for _ in range(2):
             await self.put(lease.id)
         async with KeepAlive(self.client, lease.id) as keeper:
-            self._live(lease, inf)  # as long as the keeper says so
+            self._live(lease, inf)  # for as long as the keepalive task reports it alive
             await feature.clock.sleep(_SHORT * 1.5)
             found = await self.keys.read()
             if keeper.lost.is_set() or feature.clock.monotonic() >= keeper.alive_until:
-                feature.must(not feature.last, "a lease was lost though nothing is broken")
+                feature.must(not feature.last, "a lease was lost although no fault was active")
                 raise Indeterminate("the lease was lost")
             self.keys.compare(found)
         lives = feature.now + keeper.alive_until - feature.clock.monotonic()
         if not await self._end(lease, _SHORT + _LATE_SECONDS * feature.patience):
             feature.must(not feature.last, f"keys outlived their lease of {_SHORT} s by {_LATE_SECONDS:g} s")
-            raise Indeterminate("nobody ended it in time")
-        feature.must(feature.now >= lives, f"a lease ended {lives - feature.now:.3f} s early")
+            raise Indeterminate("the lease did not expire in time")
+        feature.must(feature.now >= lives, f"a lease expired {lives - feature.now:.3f} s early")
         await self.stay_alive()
         await self.keys.look()

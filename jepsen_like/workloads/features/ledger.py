@@ -1,6 +1,6 @@
-"""A state machine with a field of each kind, for the feature that calls it.
+"""A state machine with a field of each supported kind, for the ``machines`` workload.
 
-It serves one scene at a time: what comes late, from a call whose outcome nobody knew, is refused.
+It serves one iteration at a time and rejects late indeterminate calls from earlier iterations.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ __all__ = ["Account", "Ledger", "LedgerState"]
 
 @dataclass
 class Account:
-    """What somebody has."""
+    """A balance and its notes."""
 
     balance: int = 0
     notes: list[str] = field(default_factory=list)
@@ -23,7 +23,7 @@ class Account:
 
 @dataclass
 class LedgerState:
-    """The whole state; dicts as lists, since their order counts."""
+    """The whole state. Dicts are stored as lists because their order matters."""
 
     scene: int
     total: int
@@ -35,7 +35,7 @@ class LedgerState:
 
 
 class Ledger(StateMachine):
-    """Accounts, and what was done to them."""
+    """Accounts and a log of their changes."""
 
     scene: int = 0
     total: int = 0
@@ -47,13 +47,13 @@ class Ledger(StateMachine):
 
     def _serve(self, scene: int) -> None:
         if scene != self.scene:
-            raise Rejected("that scene is over")
+            raise Rejected("that iteration has ended")
 
     @command
     def begin(self, scene: int) -> int:
-        """Forget everything, for a scene with a higher number; how many accounts there were."""
+        """Reset the state for an iteration with a higher number. Return the previous number of accounts."""
         if scene <= self.scene:
-            raise Rejected("another scene has begun")
+            raise Rejected("a later iteration has started")
         known = len(self.accounts)
         self.accounts.clear()
         self.debts = {}
@@ -64,7 +64,7 @@ class Ledger(StateMachine):
 
     @command
     def pay(self, scene: int, name: str, amount: int, note: str = "") -> int:
-        """Add to an account, which is made when there is none; what is on it."""
+        """Add to an account, creating it if needed. Return its balance."""
         self._serve(scene)
         account = self.accounts.setdefault(name, Account())
         account.balance += amount
@@ -73,20 +73,20 @@ class Ledger(StateMachine):
         if note:
             account.notes.append(note)
             self.log.append(note)
-        if account.balance < 0:  # all of the above has not happened
+        if account.balance < 0:  # the changes above must be rolled back
             raise Rejected(f"{name} has {account.balance - amount}")
         return account.balance
 
     @command
     def lend(self, scene: int, lender: str, borrower: str, amount: float) -> float:
-        """Note a debt; what is owed in all."""
+        """Record a debt. Return the total of all debts."""
         self._serve(scene)
         self.debts[lender, borrower] = self.debts.get((lender, borrower), 0.0) + amount
         return sum(self.debts.values())
 
     @command
     def close(self, scene: int, name: str) -> Account:
-        """Take an account away, and the debts of its owner; fails as a dict does when there is none."""
+        """Remove and return an account, with its debts. Raise ``KeyError`` if it does not exist."""
         self._serve(scene)
         for pair in [pair for pair in self.debts if name in pair]:
             del self.debts[pair]
@@ -96,7 +96,7 @@ class Ledger(StateMachine):
 
     @command
     def close_last(self, scene: int) -> str | None:
-        """Take away the account that was made last; its name."""
+        """Remove the most recently created account and return its name."""
         self._serve(scene)
         if not self.accounts:
             return None
@@ -106,7 +106,7 @@ class Ledger(StateMachine):
 
     @command
     def shuffle(self, scene: int, names: list[str]) -> int:
-        """Change one account after the other, and take every second away again; how many are left."""
+        """Change the accounts in order and delete every second one. Return the number of accounts."""
         self._serve(scene)
         for number, name in enumerate(names):
             account = self.accounts.setdefault(name, Account())
@@ -119,7 +119,7 @@ class Ledger(StateMachine):
 
     @command
     def mark(self, scene: int, number: int) -> bool:
-        """Mark a number, or take the mark away; whether it is marked."""
+        """Toggle a number's mark. Return whether it is now marked."""
         self._serve(scene)
         self.marks ^= {number}
         return number in self.marks
@@ -133,13 +133,13 @@ class Ledger(StateMachine):
 
     @query
     def balance(self, name: str) -> int | None:
-        """What is on an account; None: there is none."""
+        """Return an account's balance, or None if it does not exist."""
         account = self.accounts.get(name)
         return None if account is None else account.balance
 
     @query
     def everything(self) -> LedgerState:
-        """The whole state."""
+        """Return the whole state."""
         return LedgerState(
             self.scene,
             self.total,

@@ -1,7 +1,7 @@
-"""Who is a member: the list as all tell it, who leads which term, and a newcomer that nobody ever starts.
+"""Membership: the member list, the leader of each term, and the life cycle of a learner that never starts.
 
-While something may be broken the feature only asks. Once all is healed it adds a learner, gives it another
-address, and removes it again, each time by way of another member; the list is known after each step.
+While faults are active, the workload only reads. After healing, it adds a learner, updates its URL and
+removes it, each time through a random member, and verifies the member list after each step.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _LOOKS: Final = (2, 6)
 
 
 async def play_members(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     for _ in range(feature.draw.randrange(*_LOOKS)):
         await _look_who_leads(feature)
     if feature.last:
@@ -37,28 +37,33 @@ async def play_members(feature: FeatureClient) -> None:
 
 
 async def _look_who_leads(feature: FeatureClient) -> None:
-    """A term has one leader, whoever is asked, and no member goes back to an older term."""
+    """Check that each term has one leader and that no member's term decreases."""
     leaders: dict[int, int] = feature.recorder.shared.setdefault("g/members/leaders", {})
     terms: dict[int, int] = feature.recorder.shared.setdefault("g/members/terms", {})
     async with _one_member(feature) as client:
         status = await feature.ask("status", client.status)
     member, term = status.header.member_id, status.raft_term
-    feature.must(term >= terms.get(member, 0), f"{member:x} is in term {term}, after {terms.get(member)}")
+    feature.must(
+        term >= terms.get(member, 0),
+        f"member {member:x} went back to term {term} from term {terms.get(member)}",
+    )
     terms[member] = term
     if status.leader:
         leader = leaders.setdefault(term, status.leader)
-        feature.same(f"who leads term {term}, as {member:x} says", f"{status.leader:x}", f"{leader:x}")
+        feature.same(
+            f"the leader of term {term} according to {member:x}", f"{status.leader:x}", f"{leader:x}"
+        )
 
 
 def _one_member(feature: FeatureClient) -> RpcClient:
-    """Any of them, by either way."""
+    """Return a client of a random member, over gRPC or the gateway."""
     number = feature.draw.randrange(len(feature.setting.endpoints))
     setting = feature.setting if feature.draw.random() < 0.5 else by_gateway(feature.setting)
     return setting.client(number, request_timeout=2.0, login=LOGIN)
 
 
 class _Roll:
-    """The list as it must be, and the calls that change it."""
+    """The expected member list and the calls that change it."""
 
     def __init__(self, feature: FeatureClient) -> None:
         self.feature, self.draw = feature, feature.draw
@@ -68,11 +73,11 @@ class _Roll:
         return f"http://nobody-{self.draw.getrandbits(40):x}:2380"
 
     async def add_and_remove(self) -> None:
-        """The whole life of a member that never comes."""
+        """Add, update and remove a learner that never starts."""
         async with _one_member(self.feature) as client:
             self.members = list(await self.feature.ask("list", partial(client.members, linearizable=True)))
         known = sorted(url for member in self.members for url in member.client_urls)
-        self.feature.same("where members serve", known, sorted(self.feature.setting.endpoints))
+        self.feature.same("the members' client URLs", known, sorted(self.feature.setting.endpoints))
         url = self._url()
         added = (await self._ask("MemberAdd", peerURLs=[url], isLearner=True)).member
         newcomer = Member(added.ID, "", (url,), (), True)
@@ -92,9 +97,9 @@ class _Roll:
         await self._refused("MemberUpdate", rpc_errors.MEMBER_NOT_FOUND, ID=newcomer.id, peerURLs=[url])
 
     async def look(self) -> None:
-        """Any member tells the list as it is."""
+        """Verify the member list on a random member."""
         answer = await self._ask("MemberList", linearizable=True)
-        self._compare("a question", answer.members)
+        self._compare("a list request", answer.members)
 
     def _compare(self, what: str, found: Sequence[rpc.Member]) -> None:
         shown = [Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in found]
@@ -109,9 +114,9 @@ class _Roll:
 
     async def _ask(self, method: str, **fields: Any) -> Any:
         answer = await self._call(method, **fields)
-        self.feature.must(not isinstance(answer, RpcError), f"{method} {fields} was refused: {answer}")
+        self.feature.must(not isinstance(answer, RpcError), f"{method} {fields} was rejected: {answer}")
         return answer
 
     async def _refused(self, method: str, refusal: RpcError, **fields: Any) -> None:
         answer = await self._call(method, **fields)
-        self.feature.same(f"the answer to {method} {fields}", str(answer), refusal.message)
+        self.feature.same(f"the response to {method} {fields}", str(answer), refusal.message)

@@ -1,4 +1,4 @@
-"""Which features there are, what members need for them, and which a seed invites."""
+"""The registry of feature workloads: their names, their requirements, and their random selection."""
 
 from __future__ import annotations
 
@@ -55,22 +55,25 @@ __all__ = [
 
 
 class FeatureSpec(msgspec.Struct, frozen=True):
-    """One kind of feature.
+    """The definition of one feature workload.
 
-    ``pause_ms``: the longest pause between two scenes; longer for those that ask much. ``clients``: on so
-    many machines. ``fault``: without which there is little to see; it is on for nearly all of the run.
-    ``sizes``: small ones to draw from (``sim.faults.knobs``), without which what it looks for does not come
-    about. ``by_gateway``: it may ask the JSON gateway instead, which has all that it asks for.
-    ``upgrade``: fields of ``MemberConfig`` that members have after a rolling restart.
-    ``dated``: it counts by members' wall clocks, too.
-    ``drawn``: seeds of simulated runs may invite it; else it is for real processes, whose time is cheap.
+    Attributes:
+        pause_ms: The maximum pause between two iterations; longer for expensive workloads.
+        clients: The number of client hosts that run it.
+        fault: A fault that the workload needs. It is active for nearly the whole run.
+        sizes: Choices of small knob values (``sim.faults.knobs``) that trigger the behavior under test.
+        by_gateway: Whether it may use the JSON gateway, which then supports all of its calls.
+        upgrade: The ``MemberConfig`` fields that members have after a rolling restart.
+        dated: Whether it also depends on the members' wall clocks.
+        drawn: Whether simulated runs may select it at random. If not, it is meant for real processes, where
+            its cost is low.
     """
 
     scene: Scene
     pause_ms: int
     clients: int = 1
     fault: str = ""
-    amount: int = 0  # of that fault
+    amount: int = 0  # the amount of ``fault``
     options: Mapping[str, Any] = {}  # fields of ``MemberConfig``
     sizes: Mapping[str, tuple[int, ...]] = {}
     by_gateway: bool = True
@@ -151,21 +154,21 @@ FEATURES: Final[Mapping[str, FeatureSpec]] = MappingProxyType(
         ),
     }
 )
-_FEWEST, _MOST = 1, 2  # features that a seed invites
-_BY_GATEWAY: Final = 0.25  # of those that may
+_FEWEST, _MOST = 1, 2  # number of features per seed
+_BY_GATEWAY: Final = 0.25  # fraction of eligible workloads that use the gateway
 
 
 def draw_features(draw: random.Random) -> tuple[str, ...]:
-    """The features of a run."""
+    """Select the features of a run at random."""
     known = [name for name, feature in FEATURES.items() if feature.drawn]
     return tuple(sorted(draw.sample(known, min(len(known), draw.randint(_FEWEST, _MOST)))))
 
 
 def features_named(text: str) -> tuple[str, ...] | None:
-    """The features that an option names, with commas; ``all``, ``none``, or "": as each seed draws them.
+    """Parse ``--features``: comma-separated names, ``all`` or ``none``. Return None for "" (random).
 
     Raises:
-        ValueError: there is none of that name; it lists those there are.
+        ValueError: A name is unknown. The message lists the valid names.
     """
     if not text:
         return None
@@ -179,7 +182,7 @@ def features_named(text: str) -> tuple[str, ...] | None:
 
 
 def faults_for(features: Iterable[str], schedule: Schedule, seconds: float) -> Schedule:
-    """The schedule with the faults that these features need, if it has none of them."""
+    """Return the schedule with any missing faults that these features need."""
     last = round(seconds * 1000)
     needed = {FEATURES[name].fault: FEATURES[name].amount for name in features}
     missing = needed.keys() - {"", *(fault.kind for fault in schedule)}
@@ -191,14 +194,14 @@ def faults_for(features: Iterable[str], schedule: Schedule, seconds: float) -> S
 
 
 def sizes_for(features: Iterable[str], sizes: Mapping[str, int], seed: int) -> dict[str, int]:
-    """The sizes with those that these features need; one that is small already stays."""
+    """Return the knobs with those that these features need. Existing overrides take precedence."""
     draw = stream(seed, "campaign/features/sizes")
     needed = {name: small for feature in features for name, small in FEATURES[feature].sizes.items()}
     return {**{name: draw.choice(small) for name, small in needed.items()}, **sizes}
 
 
 def options_for(features: Iterable[str], others: Mapping[str, Any]) -> dict[str, Any]:
-    """Fields of ``MemberConfig`` for these features, together with what somebody else needs."""
+    """Return the ``MemberConfig`` fields for these features, merged with ``others``."""
     options = dict(others)
     for name in features:
         for field, value in FEATURES[name].options.items():
@@ -208,7 +211,7 @@ def options_for(features: Iterable[str], others: Mapping[str, Any]) -> dict[str,
 
 
 def upgrade_for(features: Iterable[str], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Which of these ``options`` members have otherwise after a rolling restart."""
+    """Return the ``options`` that change in a rolling restart, with their new values."""
     found: dict[str, Any] = {}
     for name in features:
         for field, value in FEATURES[name].upgrade.items():
@@ -218,7 +221,7 @@ def upgrade_for(features: Iterable[str], options: Mapping[str, Any]) -> dict[str
 
 
 async def receive_features(features: Sequence[str], recorder: Recorder, setting: ClientContext) -> None:
-    """Be all features that live on this client's machine, until ``setting.stop`` and a few seconds longer."""
+    """Run the features assigned to this client host until a few seconds after ``setting.stop``."""
     async with trio.open_nursery() as nursery:
         for place, name in enumerate(features):
             feature = FEATURES[name]

@@ -1,4 +1,4 @@
-"""A snapshot as an administrator saves it: what was there, read out of the file by its own means."""
+"""Save a snapshot as an administrator would, and read the keys directly from the file."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _HASH_BYTES: Final = 32
 
 
 async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyValue, ...]]:
-    """Take a snapshot; its newest revision, and the keys in it that begin so, sorted.
+    """Take a snapshot. Return its last revision and its keys with this prefix, sorted.
 
     Raises:
-        TercetError: as calls do; ``OutcomeUnknown`` when it took too long.
-        ValueError: the file does not end with its hash.
+        TercetError: The RPC failed; ``OutcomeUnknown`` if it timed out.
+        ValueError: The file does not end with its hash.
     """
     pieces: list[bytes] = []
     with client.world.clock.timeout(client.request_timeout):
@@ -37,7 +37,7 @@ async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyVal
         finally:
             call.cancel()
         return _keys_in(b"".join(pieces), prefix)
-    raise OutcomeUnknown("the snapshot did not come in time")
+    raise OutcomeUnknown("timed out waiting for the snapshot")
 
 
 def _keys_in(file: bytes, prefix: bytes) -> tuple[int, tuple[KeyValue, ...]]:

@@ -1,8 +1,8 @@
-"""What somebody was told by one member, every other member knows, too, whoever asks it, and however.
+"""Detect stale reads: once one member acknowledges revision R, a linearizable read on any other must see it.
 
-Members are far from each other, and clients near theirs (the fault ``wan-latency``): news by way of a client
-comes to a member before the members' own. One writes number after number at one member, and asks another
-one for each; others ask that one all the time, so that mostly some question is under way already.
+Members are far apart and clients are close to them (the ``wan-latency`` fault), so a client can learn of a
+write before a member does. One task writes consecutive numbers to one member and reads each from another.
+Other tasks read from that member continuously, so that a read is usually already in flight.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from .base import FeatureClient
 
 __all__ = ["play_hearsay"]
 
-_NUMBERS: Final = (4, 12)  # written in a scene
+_NUMBERS: Final = (4, 12)  # writes per iteration
 _ASKING: Final = 2
 _PAUSE_MS: Final = 200
 _CALL_SECONDS: Final = 2.0
 
 
 async def play_hearsay(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     count = len(feature.setting.endpoints)
     here, there = feature.draw.sample(range(count), 2) if count > 1 else (0, 0)
     async with _at(feature, here) as writer, _at(feature, there) as asker:
@@ -39,7 +39,7 @@ def _at(feature: FeatureClient, member: int) -> RpcClient:
 
 
 class _News:
-    """One key, and the newest revision of it that anybody was told."""
+    """One key, and the highest revision of it that any response has contained."""
 
     def __init__(self, feature: FeatureClient, writer: RpcClient, asker: RpcClient) -> None:
         self.feature, self.writer, self.asker = feature, writer, asker
@@ -48,7 +48,7 @@ class _News:
         self.over = False
 
     async def spread(self) -> None:
-        """Write and ask at the same time."""
+        """Write and read concurrently."""
         await self.feature.together(self._write, *[self._ask_again] * _ASKING)
 
     async def _write(self) -> None:
@@ -70,11 +70,14 @@ class _News:
 
     async def _ask(self) -> None:
         known, found = self.told, await self._newest()
-        self.feature.must(found >= known, f"a member knows of revision {found}, another had told {known}")
+        self.feature.must(
+            found >= known,
+            f"stale read: a member returned revision {found} after {known} had been acknowledged",
+        )
         self.told = max(self.told, found)
 
     async def _newest(self) -> int:
-        """The revision at which the key was changed last, as a member says; 0: it knows of none."""
+        """Return the key's mod revision according to the reader's member, or 0 if it has no such key."""
         end = self.feature.draw.choice((b"", prefix_end(self.key)))
 
         async def alone() -> GetResult:

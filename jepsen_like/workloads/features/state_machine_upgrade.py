@@ -1,9 +1,9 @@
-"""A state machine of users whose next version comes into force while it is called, on every member at once.
+"""Upgrade a user state machine under load. The new version must take effect atomically on all members.
 
-Members are started anew one after the other, with the next version of the class (``FeatureSpec.upgrade``).
-Until the last of them has it the old method counts, from then on the new one: never the old one again, and
-nobody is told what one version has counted by the other. The calls come all the time, by way of every
-member, so that some are under way when the version changes.
+Members restart one by one with the next version of the class (``FeatureSpec.upgrade``). The old method
+applies until the last member is upgraded, and only the new one applies afterward. No response may mix the
+counts of the two versions. Calls run continuously through every member, so some are in flight when the
+version changes.
 """
 
 from __future__ import annotations
@@ -32,30 +32,30 @@ class Tally(StateMachine):
 
     @command
     def add(self) -> int:
-        """Count one; how many there were."""
+        """Increment the count and return it."""
         self.old += 1
         return self.old
 
     @query
     def counted(self) -> list[int]:
-        """By the old method, by the new one, and by the old one when the new one came; -1: it has not."""
+        """Return the old count, the new count, and the old count at the upgrade (-1 before the upgrade)."""
         return [self.old, 0, -1]
 
 
 class TallyNext(StateMachine, name="tally", version=2):
-    """Counts downwards, beside what was counted before."""
+    """Counts downward and keeps the count of version 1."""
 
     old: int = 0
     new: int = 0
     kept: int = -1
 
     def upgrade(self, version: int) -> None:
-        """Note what there was."""
+        """Remember the count of version 1."""
         self.kept = self.old
 
     @command
     def add(self) -> int:
-        """Count one; a number below 0."""
+        """Increment the new count and return its negative."""
         self.new += 1
         return -self.new
 
@@ -66,19 +66,19 @@ class TallyNext(StateMachine, name="tally", version=2):
 
     @query
     def counted(self) -> list[int]:
-        """As before."""
+        """See ``Tally.counted``."""
         return [self.old, self.new, self.kept]
 
 
 class _Known(msgspec.Struct):
-    """What all clients have been told: the highest number and the lowest; below 0 is the next version."""
+    """The highest and lowest results that any client has received. Negative ones come from version 2."""
 
     highest: int = 0
     lowest: int = 0
 
 
 async def play_upgrades(feature: FeatureClient) -> None:
-    """Call one member again and again, and look what all calls have come to."""
+    """Call the counter repeatedly, then verify the totals."""
     known: _Known = feature.recorder.shared.setdefault("g/upgrades", _Known())
     for _ in range(feature.draw.randrange(*_CALLS)):
         await _add(feature, known)
@@ -87,17 +87,20 @@ async def play_upgrades(feature: FeatureClient) -> None:
     old, new, kept = await feature.ask(
         "counted", partial(call_machine, feature.client, Tally.counted, (), {})
     )
-    feature.must(kept in (-1, old), f"{old} calls were counted as before, {kept} before the next version")
-    feature.must(kept >= 0 or not new, f"{new} calls were counted by a version that is not in force")
-    feature.must(old >= highest and -new <= lowest, f"counted: {old} and {new}, told: {highest} and {lowest}")
+    feature.must(kept in (-1, old), f"version 1 counted {old} calls, but its count was {kept} at the upgrade")
+    feature.must(kept >= 0 or not new, f"version 2 counted {new} calls before it was active")
+    feature.must(
+        old >= highest and -new <= lowest,
+        f"the counts are {old} and {new}, but clients received {highest} and {lowest}",
+    )
 
 
 async def _add(feature: FeatureClient, known: _Known) -> None:
     highest, lowest = known.highest, known.lowest
     answer = await feature.answer("add", partial(call_machine, feature.client, Tally.add, (), {}))
     if isinstance(answer, RpcError):
-        feature.must(not feature.last, f"a call is refused: {answer}")
-        raise Indeterminate(str(answer))  # some member has not said yet what it has
+        feature.must(not feature.last, f"a call was rejected: {answer}")
+        raise Indeterminate(str(answer))  # some member has not announced its version yet
     later = answer < lowest or (not lowest and answer > highest)
-    feature.must(later, f"a call is number {answer}, after {highest} and {lowest} had been told")
+    feature.must(later, f"a call returned {answer} after {highest} and {lowest} had been returned")
     known.highest, known.lowest = max(known.highest, answer), min(known.lowest, answer)

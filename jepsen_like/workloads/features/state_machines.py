@@ -1,4 +1,4 @@
-"""State machines of users: each call is also made on an ordinary object of the class, which must agree."""
+"""Differential test of a user state machine: each call also runs on a local instance, which must agree."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _NAMES: Final = ("ann", "bob", "cy", "ößi", "")
 
 
 async def play_machines(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     both = _Both(feature)
     await both.call(Ledger.begin, both.scene)
     for _ in range(feature.draw.randrange(*_STEPS)):
@@ -32,7 +32,7 @@ async def play_machines(feature: FeatureClient) -> None:
 
 
 class _Both:
-    """The cluster's machine, and one of our own."""
+    """The cluster's state machine and a local reference instance."""
 
     def __init__(self, feature: FeatureClient) -> None:
         self.feature, self.draw = feature, feature.draw
@@ -41,7 +41,7 @@ class _Both:
         self.serial = 0
 
     async def step(self) -> None:
-        """One call of some kind."""
+        """Make one random call."""
         name, other = self.draw.choice(_NAMES), self.draw.choice(_NAMES)
         match self.draw.randrange(14):
             case 0 | 1 | 2 | 3:
@@ -69,45 +69,47 @@ class _Both:
                 await self.compare()
 
     async def call(self, method: Method[..., Any], *arguments: Any) -> None:
-        """Call both; the same must come of it."""
+        """Call the method on both and compare the results."""
         call = partial(call_machine, self.feature.client, method, arguments, {})
         text = str(arguments[1:])
         found = await self.feature.answer(method.name, call, value=text)
         if method is Ledger.begin and not isinstance(found, RpcError):
-            found = 0  # how many there were depends on the scenes before
+            found = 0  # the real result depends on earlier iterations
         before = deepcopy(self.own)
         try:
             wanted = method.function(self.own, *arguments)
         except (Rejected, KeyError) as error:
             self.own = before
-            self.feature.must(isinstance(found, RpcError), f"{method.name}{text}: {found}, should be refused")
+            self.feature.must(
+                isinstance(found, RpcError), f"{method.name}{text}: {found}, should be rejected"
+            )
             self.feature.must(str(error) in str(found), f"{method.name}{text}: {found}, should be {error}")
             return
         self.feature.same(f"{method.name}{text}", found, wanted)
 
     async def pay_together(self) -> None:
-        """Open several accounts at once, in an order that the cluster chooses: calls travel in company."""
+        """Open several accounts concurrently, so that the calls are batched and the cluster orders them."""
         self.serial += 1
         names = [f"{self.serial}/{number}" for number in range(self.draw.randrange(*_TOGETHER))]
 
         async def pay(name: str) -> None:
             call = partial(call_machine, self.feature.client, Ledger.pay, (self.scene, name, 1), {})
-            self.feature.same(f"what {name} has", await self.feature.ask("pay", call, value=name), 1)
+            self.feature.same(f"the balance of {name}", await self.feature.ask("pay", call, value=name), 1)
 
         await self.feature.together(*(partial(pay, name) for name in names))
         found = await self.everything()
         order = [name for name, _ in found.accounts if name in names]
-        self.feature.same("who was paid", sorted(order), names)
+        self.feature.same("the paid accounts", sorted(order), names)
         for name in order:
             Ledger.pay.function(self.own, self.scene, name, 1)
         self.feature.same("the state", found, self.own.everything())
 
     async def everything(self) -> LedgerState:
-        """The state as the cluster says it is."""
+        """Return the cluster's state."""
         call = partial(call_machine, self.feature.client, Ledger.everything, (), {})
         found: LedgerState = await self.feature.ask("everything", call)
         return found
 
     async def compare(self) -> None:
-        """The whole state is the same."""
+        """Compare the whole state."""
         self.feature.same("the state", await self.everything(), self.own.everything())

@@ -1,8 +1,8 @@
-"""Watches beside each other: some begin, some end, and each of the others goes on to be told all of its own.
+"""Concurrent watches: while some start and stop, each of the others must receive all of its events.
 
-A scene has several at a time on the same few keys: on one key, on all that begin alike, on those from one to
-another; from now on, or from the past. Whoever is asked says up to which revision it was told everything;
-what it was told until then must be each event of its range, once, in order, with what was there before.
+An iteration keeps several watches open on the same few keys. They cover a key, a prefix or a range, and start
+at the current or an older revision. A progress request gives the revision up to which a watch is complete. Up
+to there, it must have delivered each event in its range once and in order, with the previous value.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from .kv_model import KvModel
 
 __all__ = ["play_watchers"]
 
-#: Some begin like others, and prefixes of each length are watched by several.
+#: Some names are prefixes of others, so several watches overlap at each prefix length.
 _NAMES: Final = ("a", "aa", "ab", "abc", "b", "ba", "bb", "c")
 _STEPS: Final = (12, 36)
-_FILLING: Final = (0, 0, 250)  # bytes: who does not listen falls behind
+_FILLING: Final = (0, 0, 250)  # padding bytes, so that an idle watch falls behind
 _WATCHES_MAX: Final = 6
-_SILENCE_SECONDS: Final = 0.2  # before a watch is asked how far it is
+_SILENCE_SECONDS: Final = 0.2  # idle time before a progress request
 _PATIENCE_SECONDS: Final = 3.0
 
 
 class _Ear(msgspec.Struct):
-    """One watch. ``since``: the first revision that it is to be told."""
+    """One watch. ``since`` is the first revision that it must deliver."""
 
     watch: Watch
     start: bytes
@@ -41,7 +41,7 @@ class _Ear(msgspec.Struct):
 
 
 async def play_watchers(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     scene = _Scene(feature)
     try:
         steps = (
@@ -72,7 +72,7 @@ class _Scene:
         self.serial = 0
 
     async def finish(self) -> None:
-        """All is as it was left, and a watch tells of it."""
+        """Verify the keys and their watch events."""
         await self.keys.look()
         await self.keys.watch_again()
 
@@ -99,20 +99,20 @@ class _Scene:
             self.keys.put(one.key, one.value, 0, done.header.revision)
 
     async def delete(self) -> None:
-        """Delete all that begin like one."""
+        """Delete a prefix."""
         key = self._key()
         end = prefix_end(key)
         done = await self.feature.ask(
             "delete", partial(self.client.delete, key, range_end=end), key=key.decode()
         )
         gone = [other for other in self.keys.rows if key <= other < end]
-        self.feature.same("how many were deleted", done.deleted, len(gone))
+        self.feature.same("deleted count", done.deleted, len(gone))
         self.keys.delete(gone, done.header.revision)
 
     # -- watches ----------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Begin to watch, from now on or from a revision at which something changed."""
+        """Start a watch at the current revision or at a revision with a change."""
         if len(self.ears) == _WATCHES_MAX:
             await self.leave()
         first, last = sorted(self.draw.sample(_NAMES, 2))
@@ -129,12 +129,12 @@ class _Scene:
                 raise Indeterminate(str(error)) from None
         if scope.cancelled_caught:
             await watch.__aexit__()
-            raise Indeterminate("no watch in time")
+            raise Indeterminate("timed out creating a watch")
         self.feature.tell("watch", key=f"{start.decode()}..{end.decode()}", value=watch.next_revision)
         self.ears.append(_Ear(watch, start, end or start + b"\0", watch.next_revision))
 
     async def leave(self) -> None:
-        """Have one watch say what it heard, and end it."""
+        """Close a random watch, possibly verifying it first."""
         if self.ears:
             ear = self.draw.choice(self.ears)
             if self.draw.random() < 0.5:
@@ -144,7 +144,7 @@ class _Scene:
             self.feature.tell("leave", key=f"{ear.start.decode()}..{ear.end.decode()}")
 
     async def hear(self, ear: _Ear) -> None:
-        """Wait until a watch was told everything up to now, by its own word, and compare."""
+        """Wait until a watch reports that it has caught up, then verify its events."""
         with self.feature.clock.timeout(_PATIENCE_SECONDS) as scope:
             while ear.watch.next_revision <= self.keys.revision:
                 with self.feature.clock.timeout(_SILENCE_SECONDS) as silence:
@@ -155,11 +155,11 @@ class _Scene:
                 if silence.cancelled_caught:
                     await ear.watch.request_progress()
         if scope.cancelled_caught:
-            self.feature.must(not self.feature.last, f"a watch from {ear.start!r} to {ear.end!r} is silent")
-            raise Indeterminate("the watch was not told everything in time")
+            self.feature.must(not self.feature.last, f"the watch from {ear.start!r} to {ear.end!r} stalled")
+            raise Indeterminate("timed out waiting for watch events")
         told = [
             (event.kv.mod_revision, event.kv.key, event.kv if event.kind == "put" else None)
             for event in ear.told
         ]
         wanted = self.keys.events(ear.start, ear.end, ear.since)
-        self.feature.same(f"what a watch from {ear.start!r} to {ear.end!r} tells", told, wanted)
+        self.feature.same(f"the events of the watch from {ear.start!r} to {ear.end!r}", told, wanted)

@@ -1,1 +1,1 @@
-"""``tercet cluster``: a cluster on this machine to use, to break by hand, and to mend."""
+"""``tercet cluster``: run a local cluster and inject faults by hand."""

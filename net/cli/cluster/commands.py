@@ -1,7 +1,7 @@
-"""``tercet cluster``: a cluster on this machine, each member a process of its own.
+"""``tercet cluster``: run a local cluster with one process per member.
 
-Data lies in one folder and survives a restart. Ctrl-C stops the members in order. ``tercet cluster kill``,
-``pause``, ``start`` and ``replace`` do from another shell what happens to members in real life.
+All data lives in one directory and survives restarts. Ctrl-C shuts the members down gracefully. The ``kill``,
+``pause``, ``start`` and ``replace`` subcommands inject and repair failures from another shell.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ DATA_DIR: Final = "tercet-data"
 
 
 def _again(data_dir: Path, words: str) -> str:
-    """A command line for another shell, wherever that is."""
+    """Return a ``tercet cluster`` command line that works from any directory."""
     return command("tercet", "cluster", *words.split(), "--data-dir", str(data_dir))
 
 
 async def _run(launcher: Launcher, data_dir: Path, say: Callable[[str], None]) -> int:
-    """Run until a signal, or until all members have ended with errors; the exit status."""
+    """Run until a signal arrives or all members have failed, and return the exit status."""
     status = 0
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async with trio.open_nursery() as nursery:
@@ -66,15 +66,15 @@ def _greeting(launcher: Launcher, data_dir: Path, picture: str) -> str:
         f"  etcdctl --endpoints {every} put hello world\n"
         f"  etcdctl --endpoints {every} get hello\n"
         f"  etcdctl --endpoints {every} endpoint status -w table\n"
-        f"  curl {plans[0].client_url}/v2/keys/hello -XPUT -d value=world   (older books: API 2)\n"
-        f"and from another shell, to see what the others do (also: pause, start, replace, status):\n"
+        f"  curl {plans[0].client_url}/v2/keys/hello -XPUT -d value=world   (v2 API)\n"
+        "Inject a failure from another shell (also: pause, start, replace, status):\n"
         f"  {_again(data_dir, f'kill {plans[-1].name}')}\n\n"
         f"Data and logs are in {data_dir}. Ctrl-C stops the cluster."
     )
 
 
 def _occupied(plans: Sequence[ClusterLayout]) -> list[int]:
-    """The ports among the plans' that somebody listens on."""
+    """Return the members' ports that are already in use."""
     taken = []
     for port in (port for plan in plans for port in plan.ports):
         with socket.socket() as probe:
@@ -89,12 +89,12 @@ def _occupied(plans: Sequence[ClusterLayout]) -> list[int]:
 def _plans(
     context: click.Context, data_dir: Path, wanted: list[ClusterLayout]
 ) -> tuple[list[ClusterLayout], list[ClusterLayout]]:
-    """The members that the data names, or those that are wanted where there is none; and vacant places."""
+    """Return the members (from existing data, else ``wanted``) and the slots of removed members."""
     try:
         known = read_members(data_dir)
     except BlockingIOError:
         raise click.ClickException(
-            f"the members in {data_dir} run already. See them: {_again(data_dir, 'status')}"
+            f"the cluster in {data_dir} is already running. Show its status: {_again(data_dir, 'status')}"
         ) from None
     if known is None:
         return wanted, []
@@ -108,7 +108,7 @@ def _plans(
     if given and not ports & {plan.ports for plan in plans}:
         raise click.ClickException(
             f"{data_dir} holds a cluster on ports {', '.join(str(plan.ports[0]) for plan in plans)}. "
-            f"Start it without --port, or give the new cluster a folder of its own with --data-dir"
+            "Start it without --port, or use a different --data-dir for the new cluster"
         )
     taken = {port for plan in plans for port in plan.ports} | {plan.name for plan in plans}
     return plans, [plan for plan in wanted if not taken & {plan.name, *plan.ports}]
@@ -116,18 +116,18 @@ def _plans(
 
 def _check_ports(plans: Sequence[ClusterLayout]) -> None:
     if max(max(plan.ports) for plan in plans) > 65535:
-        raise click.ClickException("these ports do not exist; choose a lower --port or --port-step")
+        raise click.ClickException("ports would exceed 65535; choose a lower --port or --port-step")
     taken = _occupied(plans)
     if taken:
         ports = ", ".join(str(number) for number in taken)
         raise click.ClickException(
-            f"port {ports} on {HOST} is in use. {holder(taken[0]) or 'Another program'} listens there: "
-            "stop it, or choose another --port and --data-dir for one more cluster"
+            f"port {ports} on {HOST} is in use. {holder(taken[0]) or 'Another program'} is listening on "
+            "it: stop it, or choose a different --port and --data-dir for a second cluster"
         )
 
 
 def _check_machines(places: Sequence[str]) -> None:
-    """Say once what is wrong, before every member does."""
+    """Validate the state machines up front, so that an error is reported once, not per member."""
     try:
         find_machines(places)
     except ValueError as problem:
@@ -136,17 +136,17 @@ def _check_machines(places: Sequence[str]) -> None:
 
 @click.group(invoke_without_command=True)
 @click.option("--data-dir", default=DATA_DIR, show_default=True, type=click.Path(path_type=Path),
-              help="Folder of the members' data; kept over restarts.")  # fmt: skip
+              help="Data directory of the cluster; kept across restarts.")  # fmt: skip
 @click.option("--members", default=3, show_default=True, type=click.IntRange(1, 7),
-              help="How many members a new cluster has.")  # fmt: skip
+              help="Number of members in a new cluster.")  # fmt: skip
 @click.option("--port", default=2379, show_default=True, type=click.IntRange(1, 65000),
               help="Client port of the first member.")  # fmt: skip
 @click.option("--port-step", default=10_000, show_default=True, type=click.IntRange(2, 10_000),
-              help="Distance of the next members' ports, which start two steps up.")  # fmt: skip
+              help="Port offset: member N (from 2) listens on --port + N * step.")  # fmt: skip
 @click.option("--machine", multiple=True, metavar="FILE.py:CLASS",
-              help="A state machine of your own that the members have; may be repeated.")  # fmt: skip
+              help="Load a user state machine on all members; may be repeated.")  # fmt: skip
 @click.option("--allow-origin", multiple=True, metavar="URL",
-              help="Let web pages of this origin read and write the cluster; may be repeated.")  # fmt: skip
+              help="Let web pages from this origin read and write all data; may be repeated.")  # fmt: skip
 @click.option("--allow-host", multiple=True, metavar="NAME",
               help="Accept this Host header in addition to localhost; may be repeated.")  # fmt: skip
 @click.pass_context
@@ -160,9 +160,10 @@ def cluster(
     allow_origin: tuple[str, ...],
     allow_host: tuple[str, ...],
 ) -> None:
-    """Run three members on this machine: clients 2379, 22379, 32379; peers one port higher.
+    """Run a local cluster. By default it has 3 members with client ports 2379, 22379 and 32379; each peer
+    port is one higher.
 
-    The commands below are for another shell, while it runs.
+    Run the commands below from another shell while the cluster is running.
     """
     context.obj = data_dir
     if context.invoked_subcommand:
@@ -174,7 +175,7 @@ def cluster(
     _check_ports(plans)
     data_dir.mkdir(parents=True, exist_ok=True)
     if machine:
-        os.environ["ETCD_MACHINE"] = ",".join(machine)  # members take it as their flag
+        os.environ["ETCD_MACHINE"] = ",".join(machine)  # inherited by the members
     flags = browser_flags([*plans, *vacant], allow_origin, allow_host)
     launcher = Launcher(plans, vacant, partial(_again, data_dir), click.echo, flags)
     try:
@@ -192,16 +193,16 @@ def _tell(context: click.Context, action: str, name: str, data_dir: Path | None,
         sys.exit(ask_launcher(folder, action, name, click.echo, user))
     except (LauncherNotRunning, FileNotFoundError):
         raise click.ClickException(
-            f"no cluster runs in {folder.absolute()}. Start it with 'tercet cluster', or name the folder of "
-            f"the one that runs with --data-dir: its greeting says where the data is"
+            f"no cluster is running in {folder.absolute()}. Start one with 'tercet cluster', or pass the "
+            "--data-dir that the running cluster printed at startup"
         ) from None
 
 
 def _add_command(action: str, text: str) -> None:
-    """One command for another shell; all but ``status`` take a member's name."""
+    """Register a subcommand. All except ``status`` take a member name."""
 
     @click.option("--data-dir", default=None, type=click.Path(path_type=Path),
-                  help="Folder of the cluster's data.")  # fmt: skip
+                  help="Data directory of the cluster.")  # fmt: skip
     @click.pass_context
     def call(context: click.Context, data_dir: Path | None, name: str = "", user: str = "") -> None:
         if user and ":" not in user:
@@ -212,15 +213,15 @@ def _add_command(action: str, text: str) -> None:
         call = click.argument("name")(call)
     if action == "replace":
         call = click.option("--user", default="", metavar="NAME[:PASSWORD]",
-                            help="With authentication on: a user with the role root.")(call)  # fmt: skip
+                            help="User with the root role; required if auth is enabled.")(call)  # fmt: skip
     cluster.command(action, help=text)(call)
 
 
 for _action, _text in {
-    "kill": "Kill member NAME at once, as when its power fails.",
-    "pause": "Have member NAME stand still: its connections stay, and nobody answers.",
-    "start": "Start member NAME again after its end, or let it go on after a pause.",
-    "replace": "Put a new member with an empty disk in the place of NAME, whose data goes.",
-    "status": "Show who runs, who leads, and how many losses the cluster bears.",
+    "kill": "Kill member NAME with SIGKILL to simulate a crash.",
+    "pause": "Pause member NAME with SIGSTOP; its connections stay open.",
+    "start": "Restart member NAME, or resume it if it is paused.",
+    "replace": "Replace member NAME with a new member; deletes its data.",
+    "status": "Show the members, the leader and the fault tolerance.",
 }.items():
     _add_command(_action, _text)

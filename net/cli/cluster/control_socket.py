@@ -1,7 +1,7 @@
-"""How another shell reaches the launcher: a socket in the folder of the cluster's data.
+"""The launcher's control socket, a Unix socket in the cluster's data directory.
 
-A request is a line of JSON with ``do``, ``name`` and perhaps ``user``; what is said meanwhile comes back
-as lines with ``say``, and the last one has ``status``.
+A request is one line of JSON with ``do``, ``name`` and optionally ``user``. The response is a series of
+progress lines with ``say``, followed by a final line with ``status``.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _REQUEST_BYTES_MAX: Final = 4096
 
 
 class LauncherNotRunning(Exception):
-    """No launcher serves this folder."""
+    """No launcher is running in this data directory."""
 
 
 @contextmanager
 def _address(data_dir: Path) -> Iterator[str]:
-    """The socket's path, short enough for the system however deep the folder lies."""
+    """Yield a socket path that fits the OS length limit regardless of the directory's depth."""
     descriptor = os.open(data_dir, os.O_RDONLY | os.O_DIRECTORY)
     try:
         short = f"/proc/self/fd/{descriptor}"
@@ -43,10 +43,10 @@ def _address(data_dir: Path) -> Iterator[str]:
 async def serve(
     launcher: Launcher, data_dir: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Do what other shells ask for, until cancelled."""
+    """Serve control requests until cancelled."""
     path = data_dir / _NAME
     with suppress(FileNotFoundError):
-        path.unlink()  # of a launcher that was killed
+        path.unlink()  # left behind by a killed launcher
     listener = trio.socket.socket(socket.AF_UNIX)
     with _address(data_dir) as address:
         await listener.bind(address)
@@ -83,14 +83,14 @@ async def _answer(launcher: Launcher, stream: trio.SocketStream) -> None:
     async with stream, trio.open_nursery() as nursery:
         nursery.start_soon(work)
         async for line in receive:
-            with suppress(trio.BrokenResourceError):  # whoever asked has gone: what was begun is still done
+            with suppress(trio.BrokenResourceError):  # finish the action even if the client disconnected
                 await stream.send_all(json.dumps(line).encode() + b"\n")
 
 
 def command(data_dir: Path, action: str, name: str, say: Callable[[str], None], user: str = "") -> int:
-    """Have the launcher of a folder do something; the exit status. Raises ``LauncherNotRunning``.
+    """Send a command to the launcher and return the exit status. Raises ``LauncherNotRunning``.
 
-    ``user`` is NAME:PASSWORD of who may change the members, or "" while authentication is off.
+    ``user`` is the NAME:PASSWORD of a user allowed to change the membership, or "" if auth is disabled.
     """
     with socket.socket(socket.AF_UNIX) as connection:
         try:
@@ -104,5 +104,5 @@ def command(data_dir: Path, action: str, name: str, say: Callable[[str], None], 
             if "status" in answer:
                 return int(answer["status"])
             say(answer["say"])
-    say("the cluster was stopped meanwhile")
+    say("the cluster stopped before the command finished")
     return 1

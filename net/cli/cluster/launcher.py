@@ -1,7 +1,7 @@
-"""Starts the members, watches them, says what their ends mean, and does to them what ``control`` asks for.
+"""Start and supervise the members of a local cluster, and execute control commands.
 
-Members are ordinary ``tercet`` processes with ordinary flags. What the launcher wants to know of the cluster
-it asks through the JSON gateway, as anybody could. A member that ends is reported, and the others go on.
+Members are ordinary ``tercet`` processes with ordinary flags. The launcher queries them through the public
+JSON gateway. When a member exits, the launcher reports it and leaves the others running.
 """
 
 from __future__ import annotations
@@ -25,29 +25,29 @@ __all__ = ["Launcher", "LauncherError"]
 
 READY_SECONDS: Final = 20.0
 POLL_SECONDS: Final = 0.1
-LIST_SECONDS: Final = 5.0  # who runs may be busy; who does not is known at once
-#: The others must have been connected for 5 s before the members may change, and a new one has to catch up.
+LIST_SECONDS: Final = 5.0  # a live member may be slow; a dead one fails immediately
+#: A membership change requires 5 s of connectivity between members, and a new member has to catch up.
 CHANGE_SECONDS: Final = 60.0
 
-#: What no waiting helps against: authentication is on, and somebody else or nobody has logged in.
+#: Errors that retrying cannot fix: auth is enabled and the caller is not root.
 _ROOT_ONLY: Final = (USER_EMPTY.message, PERMISSION_DENIED.message)
 
 Tell = Callable[[str], None]
 
 
 class LauncherError(Exception):
-    """What was asked for cannot be done; the text says why, and what can."""
+    """A control command failed. The message gives the reason and the next step."""
 
 
 class Launcher:
-    """The cluster of one folder.
+    """Supervisor of the cluster in one data directory.
 
     Args:
-        plans: its members.
-        vacant: places of members that were removed; ``replace`` fills them.
-        again: makes a command line of ``kill NAME`` and the like, to be copied from a message.
-        say: takes what the launcher's own terminal shows.
-        flags: additional flags for every member.
+        plans: The members.
+        vacant: Slots of removed members, which ``replace`` can fill.
+        again: Turns arguments such as ``kill NAME`` into a command line to show in messages.
+        say: Prints to the launcher's terminal.
+        flags: Additional flags for every member.
     """
 
     def __init__(
@@ -63,13 +63,13 @@ class Launcher:
         self._vacant = {plan.name: plan for plan in vacant}
         self._again = again
         self._say = say
-        self._voters = len(self.members)  # as last heard
+        self._voters = len(self.members)  # last known count
         self._changing = trio.Lock()
 
     # ---- the whole cluster
 
     def start_all(self) -> None:
-        """Start everybody who has data here, or has never had any."""
+        """Start every member that has data, or all members if the cluster is new."""
         urls = {name: member.plan.peer_url for name, member in self.members.items()}
         first = not any(member.plan.has_data for member in self.members.values())
         for member in self.members.values():
@@ -81,19 +81,19 @@ class Launcher:
     def _lost(self, member: MemberProcess) -> str:
         name = member.plan.name
         return (
-            f"{name} is a member, but its data is not in {member.plan.data_dir}. If it does not run "
-            f"elsewhere, give it a new life: {self._again(f'replace {name}')}"
+            f"{name} is a member, but its data is not in {member.plan.data_dir}. Unless it is running "
+            f"elsewhere, replace it: {self._again(f'replace {name}')}"
         )
 
     def stop_all(self) -> None:
-        """Stop everybody in order."""
+        """Shut down all members gracefully."""
         for member in self.members.values():
             member.stop()
         for member in self.members.values():
             member.wait()
 
     async def greet(self, greeting: Callable[[str], str]) -> None:
-        """Say the first picture once all who run agree on a leader, and once that it is late."""
+        """Print the banner once all running members agree on a leader; warn once if that is slow."""
         late = trio.current_time() + READY_SECONDS
         while not (picture := await self.picture())[1]:
             if trio.current_time() > late:
@@ -104,11 +104,11 @@ class Launcher:
         self._say(greeting(picture[0]))
 
     async def picture(self) -> tuple[str, bool]:
-        """The members as a table, and whether those that run agree on a leader."""
+        """Return the member table and whether all running members agree on a leader."""
         states = {}
         for name, member in self.members.items():
             answer = {} if member.paused else await self._ask(member, "/v3/maintenance/status")
-            if member.runs() or "header" in answer:  # one that we have not started may run elsewhere
+            if member.runs() or "header" in answer:  # a member may have been started elsewhere
                 states[name] = answer
         leaders = {state.get("leader") for state in states.values()}
         agreed = len(leaders) == 1 and all(leaders)
@@ -125,7 +125,7 @@ class Launcher:
         return "\n".join(lines), agreed
 
     async def report_ends(self) -> None:
-        """Say which members end; returns when all have ended with errors of their own."""
+        """Report member exits. Return when all members have exited with an error status."""
         while True:
             for member in self.members.values():
                 status = member.status
@@ -141,10 +141,10 @@ class Launcher:
         said = ending(name, status, member.last_words())
         if status == 0 and (listed := await self._list()) is not None and name not in _names(listed):
             return (
-                f"{name} was removed from the cluster and has stopped. {await self._outlook()}\n"
-                f"  A new member in its place: {self._again(f'replace {name}')}"
+                f"{name} was removed from the cluster and has stopped. {await self._outlook()}\n  Replace "
+                f"it: {self._again(f'replace {name}')}"
             )
-        return f"{said} {await self._outlook()}\n  Start it again: {self._again(f'start {name}')}"
+        return f"{said} {await self._outlook()}\n  Restart it: {self._again(f'start {name}')}"
 
     async def _outlook(self) -> str:
         listed = await self._list()
@@ -156,7 +156,7 @@ class Launcher:
             member = self.members.get(row.get("name", ""))
             if member is not None and member.has_process():
                 left += member.runs()
-            else:  # somebody may have started it elsewhere
+            else:  # it may have been started elsewhere
                 urls = row.get("clientURLs") or ["http://127.0.0.1:0"]
                 left += "error" not in await ask(urls[0], "/v3/maintenance/status")
         return outlook(self._voters, left)
@@ -164,9 +164,9 @@ class Launcher:
     # ---- one member
 
     async def do(self, action: str, name: str, tell: Tell, user: str = "") -> None:
-        """Kill, pause, start or replace a member; ``tell`` takes what comes of it. Raises ``LauncherError``.
+        """Kill, pause, start or replace a member, reporting to ``tell``. Raises ``LauncherError``.
 
-        ``user`` is NAME:PASSWORD of who may change the members, or "" while authentication is off.
+        ``user`` is the NAME:PASSWORD of a user allowed to change the membership, or "" if auth is disabled.
         """
         if action == "status":
             tell(f"{(await self.picture())[0]}\n\n{await self._outlook()}")
@@ -175,13 +175,13 @@ class Launcher:
             self.members[name] = MemberProcess(self._vacant.pop(name))
         member = self.members.get(name)
         if member is None:
-            raise LauncherError(f"there is no member {name!r} here, only {', '.join(self.members)}")
+            raise LauncherError(f"unknown member {name!r}; the members are {', '.join(self.members)}")
         actions: dict[str, Callable[[MemberProcess, Tell], Awaitable[None]]] = {
             "kill": self._kill, "pause": self._pause, "start": self._start,
             "replace": partial(self._replace, user=user),
         }  # fmt: skip
         if self._changing.locked():
-            tell("waiting: what was asked for before is not done yet")
+            tell("waiting for the previous command to finish")
         async with self._changing:
             await actions[action](member, tell)
 
@@ -197,15 +197,15 @@ class Launcher:
         member.signal(signal.SIGSTOP)
         name = member.plan.name
         await self._both(
-            f"{name} is paused: its connections stand, and nobody answers. {await self._outlook()}\n"
-            f"  Let it go on: {self._again(f'start {name}')}",
+            f"{name} is paused: its connections stay open, but it does not respond. "
+            f"{await self._outlook()}\n  Resume it: {self._again(f'start {name}')}",
             tell,
         )
 
     async def _start(self, member: MemberProcess, tell: Tell) -> None:
         name = member.plan.name
         if member.runs():
-            raise LauncherError(f"{name} runs already")
+            raise LauncherError(f"{name} is already running")
         if member.paused:
             member.signal(signal.SIGCONT)
         elif member.plan.has_data:
@@ -217,15 +217,15 @@ class Launcher:
             if "error" in await ask(member.plan.client_url, "/version", method="GET"):
                 await trio.sleep(POLL_SECONDS)
                 continue
-            await self._both(f"{name} runs again. {await self._outlook()}", tell)
+            await self._both(f"{name} is running again. {await self._outlook()}", tell)
             return
 
     async def _replace(self, member: MemberProcess, tell: Tell, user: str) -> None:
-        """Remove a member with its data, and let a new one take its place, first as a learner."""
+        """Remove a member and its data, add a learner in its place, and promote the learner."""
         name, plan = member.plan.name, member.plan
         listed = await self._list()
         if listed is None:
-            raise LauncherError("nobody answers who could remove a member: start one first")
+            raise LauncherError("no member is responding; start one before replacing a member")
         change = partial(self._change, member, tell, await self._login(user))
         known = next((row for row in listed if row.get("name") == name), None)
         if known is not None:
@@ -238,22 +238,22 @@ class Launcher:
         added = await change("/v3/cluster/member/add", wanted)
         rows = {row.get("name") or name: row["peerURLs"][0] for row in added["members"]}
         member.start([*command_line(plan, rows, "existing"), *self._flags])
-        tell(f"{name} begins anew as {int(added['member']['ID']):x}, and learns what the others know")
+        tell(f"{name} joined as learner {int(added['member']['ID']):x} and is catching up")
         await change("/v3/cluster/member/promote", {"ID": added["member"]["ID"]})
-        said = f"{name} was replaced by a new member, whose disk was empty."
+        said = f"{name} was replaced by a new member."
         await self._both(f"{said} {await self._outlook()}", tell)
 
     def _require_process(self, member: MemberProcess) -> None:
         if not member.has_process():
             name = member.plan.name
-            raise LauncherError(f"{name} does not run; start it: {self._again(f'start {name}')}")
+            raise LauncherError(f"{name} is not running; start it: {self._again(f'start {name}')}")
 
     async def _both(self, text: str, tell: Tell) -> None:
-        """Tell the terminal that asked, and the launcher's own."""
+        """Print to both the launcher's terminal and the requesting one."""
         self._say(text)
         tell(text)
 
-    # ---- questions
+    # ---- requests to members
 
     def _urls(self) -> Mapping[str, str]:
         return {name: member.plan.peer_url for name, member in self.members.items()}
@@ -262,7 +262,7 @@ class Launcher:
         return await ask(member.plan.client_url, path, body)
 
     async def _list(self) -> list[Json] | None:
-        """The members as the first that answers knows them; None: nobody does."""
+        """Return the member list from the first member that responds, or None."""
         for member in self.members.values():
             if member.runs():
                 path = "/v3/cluster/member/list"
@@ -272,7 +272,7 @@ class Launcher:
         return None
 
     async def _login(self, user: str) -> str:
-        """The token of NAME:PASSWORD; "" when nobody was named, or authentication is off."""
+        """Return the auth token for NAME:PASSWORD, or "" if no user is given or auth is disabled."""
         name, _, password = user.partition(":")
         for member in self.members.values():
             if not name or not member.runs():
@@ -287,7 +287,7 @@ class Launcher:
         return ""
 
     async def _change(self, changed: MemberProcess, tell: Tell, token: str, path: str, body: Json) -> Json:
-        """Change the members through one of the others, as soon as the cluster allows it."""
+        """Send a membership change through another member, retrying until the cluster accepts it."""
         late, told = trio.current_time() + CHANGE_SECONDS, ""
         while True:
             for member in self.members.values():
@@ -299,14 +299,12 @@ class Launcher:
                 reason = answer.get("message") or answer["error"]
                 if reason in _ROOT_ONLY:
                     again = self._again(f"replace {changed.plan.name} --user root")
-                    raise LauncherError(
-                        f"{reason}. Only a user with the role root may change members: {again}"
-                    )
+                    raise LauncherError(f"{reason}. Membership changes require the root role: {again}")
                 if reason != told:
                     told = reason
                     tell(f"waiting: {reason}")
             if trio.current_time() > late:
-                raise LauncherError(f"the cluster did not allow it within {CHANGE_SECONDS:.0f} s: {told}")
+                raise LauncherError(f"membership change timed out after {CHANGE_SECONDS:.0f} s: {told}")
             await trio.sleep(POLL_SECONDS)
 
 

@@ -1,7 +1,7 @@
-"""Who the playground's members are and where they listen.
+"""Names, directories and ports of the members of a local cluster.
 
-A first start lays them out. From then on their own data says who takes part: members may have been replaced,
-removed or added meanwhile, and a cluster that waits for one that is gone would wait for ever.
+The first start computes the layout. Later starts read the membership from the members' data, because members
+may have been added, removed or replaced, and waiting for a removed member would block forever.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TOKEN: Final = "tercet-cluster"
 
 @dataclass(frozen=True, slots=True)
 class ClusterLayout:
-    """One member: its name, folder and addresses."""
+    """The name, data directory and URLs of one member."""
 
     name: str
     data_dir: Path
@@ -35,26 +35,26 @@ class ClusterLayout:
 
     @property
     def ports(self) -> tuple[int, int]:
-        """For clients and for the other members."""
+        """The client port and the peer port."""
         return read_url(self.client_url).port, read_url(self.peer_url).port
 
     @property
     def has_data(self) -> bool:
-        """Whether it has started before, and its disk still knows."""
+        """Whether the member has a WAL on disk."""
         return any((self.data_dir / "member" / "wal").glob("*.wal"))
 
 
 def lay_out(
     data_dir: Path, *, size: int = 3, first_client_port: int = 2379, step: int = 10_000
 ) -> list[ClusterLayout]:
-    """Lay out a new cluster.
+    """Compute the layout of a new cluster.
 
     Args:
-        data_dir: holds one folder per member.
-        size: number of members.
-        first_client_port: of the first member; 2379 gives the customary ports 2379, 22379 and 32379 for three
-            members. Peers listen one port higher.
-        step: between two members' ports, from the second on.
+        data_dir: Holds one directory per member.
+        size: Number of members.
+        first_client_port: Client port of the first member. 2379 gives the customary ports 2379, 22379 and
+            32379. Each peer port is one higher.
+        step: Port offset between members, from the second member on.
     """
     ports = [first_client_port] + [first_client_port + step * (number + 1) for number in range(1, size)]
     return [
@@ -64,7 +64,7 @@ def lay_out(
 
 
 def command_line(plan: ClusterLayout, members: Mapping[str, str], state: str = "new") -> list[str]:
-    """The flags of a member. ``members``: peer URLs by name, its own among them, as the cluster begins."""
+    """Return a member's flags. ``members`` is the initial cluster, including this member: name -> URL."""
     return [
         "--name", plan.name, "--data-dir", str(plan.data_dir),
         "--listen-client-urls", plan.client_url, "--advertise-client-urls", plan.client_url,
@@ -90,7 +90,7 @@ def browser_flags(
 
 
 def plan_of(data_dir: Path, member: MemberView) -> ClusterLayout:
-    """Where a member is that the cluster knows by name."""
+    """Return the layout of an existing member."""
     peer_url = member.peer_urls[0]
     peer = read_url(peer_url)
     client_url = member.client_urls[0] if member.client_urls else f"http://{peer.host}:{peer.port - 1}"
@@ -98,10 +98,10 @@ def plan_of(data_dir: Path, member: MemberView) -> ClusterLayout:
 
 
 def read_members(data_dir: Path) -> Members | None:
-    """The members by the newest state that any folder holds; None: no cluster has been here.
+    """Return the membership from the most recent backend in ``data_dir``, or None if there is none.
 
-    What cannot be read is left out: its member will say what is wrong when it starts. Raises
-    ``BlockingIOError``: a member runs.
+    Unreadable backends are skipped; their members report the error at startup. Raises ``BlockingIOError`` if
+    a member is running.
     """
     disk = RealDisk()
     found: list[tuple[int, Members]] = []
@@ -118,7 +118,7 @@ def read_members(data_dir: Path) -> Members | None:
 
 
 def _read_state(disk: Disk, path: Path) -> tuple[int, Members]:
-    """The last entry that a backend holds, and the members there."""
+    """Return a backend's last applied index and its membership."""
     backend = disk.open_backend(str(path))
     try:
         meta, members = load_members(backend)

@@ -1,4 +1,4 @@
-"""A member of the playground: its process, its log file, and questions to it."""
+"""The process and log file of one member of a local cluster, and requests to its JSON gateway."""
 
 from __future__ import annotations
 
@@ -21,35 +21,35 @@ __all__ = ["Json", "MemberProcess", "ask"]
 
 STOP_SECONDS: Final = 5.0
 Json: TypeAlias = dict[str, Any]
-#: No proxy of the environment's stands between us and this machine.
+#: Bypasses any HTTP proxy configured in the environment.
 _DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class MemberProcess:
-    """One member, running or not."""
+    """A member's process, which may or may not be running."""
 
     def __init__(self, plan: ClusterLayout) -> None:
         self.plan = plan
         self.log_path = plan.data_dir / "log"
         self.paused = False
-        self.noticed = True  # somebody has been told that it does not run
+        self.noticed = True  # its exit has been reported
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
     def status(self) -> int | None:
-        """The exit status; below 0: the signal that killed it; None: it runs, or never has."""
+        """The exit status (negative: killed by that signal), or None if running or never started."""
         return None if self._process is None else self._process.poll()
 
     def has_process(self) -> bool:
-        """Whether there is a process, perhaps a paused one."""
+        """Return whether the process exists, even if paused."""
         return self._process is not None and self._process.poll() is None
 
     def runs(self) -> bool:
-        """Whether it does something."""
+        """Return whether the process exists and is not paused."""
         return self.has_process() and not self.paused
 
     def start(self, arguments: Sequence[str]) -> None:
-        """Start it; its output goes to its log file."""
+        """Start the process with its output appended to the log file."""
         self.plan.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         log: IO[bytes]
         with open(self.log_path, "ab") as log:
@@ -58,24 +58,24 @@ class MemberProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # Ctrl-C is ours to pass on
+                start_new_session=True,  # the launcher handles Ctrl-C
             )
         self.paused = self.noticed = False
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal, if there is a process; a paused one sees it when it goes on, but for SIGKILL."""
+        """Send a signal if the process exists. A paused process defers it, except for SIGKILL."""
         if self._process is not None and self._process.poll() is None:
             self._process.send_signal(number)
             if number in (signal.SIGSTOP, signal.SIGCONT):
                 self.paused = number == signal.SIGSTOP
 
     def stop(self) -> None:
-        """Ask it to stop; ``wait`` waits for it."""
+        """Request a graceful shutdown; call ``wait`` afterwards."""
         self.signal(signal.SIGTERM)
         self.signal(signal.SIGCONT)
 
     def wait(self) -> None:
-        """Wait for the end after ``stop``; a member that does not end is killed."""
+        """Wait for the process to exit after ``stop``, and kill it on timeout."""
         if self._process is None:
             return
         try:
@@ -86,14 +86,14 @@ class MemberProcess:
         self.paused = False
 
     def last_words(self) -> str:
-        """Why it ended, by the newest line of its log that is for people; steps that help may follow it."""
+        """Return the exit reason: the last ``tercet:`` line of the log, or else its last line."""
         lines = self.log_path.read_text(errors="replace").splitlines() or ["(no log)"]
         told = next((line for line in reversed(lines) if line.startswith("tercet: ")), lines[-1])
         return told.removeprefix("tercet: ")
 
 
 def _ends_with_us() -> tuple[str, ...]:
-    """What has a member stopped when the launcher is killed; nothing where there is no such program."""
+    """Return a command prefix that terminates the member if the launcher dies, or () if unavailable."""
     program = shutil.which("setpriv") if sys.platform == "linux" else None
     return (program, "--pdeathsig", "TERM", "--") if program else ()
 
@@ -113,9 +113,10 @@ async def ask(
         except urllib.error.HTTPError as refused:
             with refused:
                 found = json.load(refused)
-        return found if isinstance(found, dict) else {"error": "this is no member"}
+        return found if isinstance(found, dict) else {"error": "response is not a JSON object"}
 
     try:
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
-    except (OSError, ValueError, http.client.HTTPException) as problem:  # also half an answer, or no HTTP
+    # includes truncated or non-HTTP replies
+    except (OSError, ValueError, http.client.HTTPException) as problem:
         return {"error": str(problem)}

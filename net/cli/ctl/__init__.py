@@ -1,1 +1,1 @@
-"""``tercetctl`` and ``tercetutl``: the command lines of etcd's users, word for word."""
+"""``tercetctl`` and ``tercetutl``: drop-in replacements for etcdctl and etcdutl."""

@@ -1,4 +1,4 @@
-"""Lines of interactive input taken apart into words: quotes as in a shell, escapes as in Go."""
+"""Split interactive input into arguments, with shell-style quotes and Go escapes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _PLAIN: Final = {
 
 
 def split_line(line: bytes) -> list[bytes]:
-    """The words of a line, without the quotes around them."""
+    """Split a line into unquoted arguments."""
     words = []
     for word in _WORDS.findall(line):
         if word[:1] == b'"':
@@ -31,7 +31,7 @@ def split_line(line: bytes) -> list[bytes]:
 
 
 def unquoted(word: bytes) -> bytes:
-    """What a text in double quotes says."""
+    """Strip the double quotes from a string and decode its escapes."""
     return _ESCAPE.sub(_said, word[1:-1])
 
 

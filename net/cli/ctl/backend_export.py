@@ -1,7 +1,7 @@
-"""A member's own database as a snapshot file: what works on snapshots works on it, while no member uses it.
+"""Convert a stopped member's backend to a snapshot file, so that the snapshot commands work on it.
 
-``snapshot status``, ``snapshot restore`` and ``hashkv`` take the path of a ``member/backend``, or of the data
-directory with one. It is turned into etcd's format in a temporary file first.
+``snapshot status``, ``snapshot restore`` and ``hashkv`` accept the path of a ``member/backend`` or of its
+data directory. The backend is exported to a temporary file in etcd's format.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from .output import complain
 __all__ = ["as_snapshot"]
 
 _CHUNK_BYTES: Final = 1 << 20
-#: LMDB's first page begins with a header of 16 bytes and this number.
+#: LMDB's magic number, which follows the 16-byte header of the first page.
 _LMDB: Final = (0xBEEFC0DE).to_bytes(4, "little")
 _KEYS_NAMED: Final = 20
 
 
 @contextmanager
 def as_snapshot(path: str, *, damaged_too: bool = False, folder: str | None = None) -> Iterator[str]:
-    """The path of a snapshot file: ``path`` itself, or one made of the database that it names.
+    """Yield the path of a snapshot file: ``path`` itself, or a temporary export if it is a backend.
 
     Args:
-        damaged_too: take rows that do not match their checksums as they are, and say which keys are in doubt.
-        folder: for the temporary file; None: the system's.
+        damaged_too: Accept rows with bad checksums, and report the affected keys.
+        folder: Directory for the temporary file; None uses the system default.
 
     Raises:
-        Failure: a member uses the database, or it is damaged.
-        UnsupportedFormat, CannotApply: this build does not support its format or its apply version.
+        Failure: The database is in use or corrupt.
+        UnsupportedFormat, CannotApply: This build does not support its format or its apply version.
     """
     if os.path.isdir(path):
         check_data_format(path)
@@ -80,7 +80,7 @@ def _pieces(path: str, damaged_too: bool) -> Iterator[bytes]:
         try:
             loaded = load_machine(backend)
             if loaded.meta is None:
-                raise Failure(ERROR, f"{path} is empty: its member has never written anything")
+                raise Failure(ERROR, f"{path} is empty: the member has never committed any state")
             store = loaded.machine.store
             keys = StoredKeys(backend, loaded.meta.compacted, store.holds, lambda: store.compacted)
             export = Export(encode_state(state_in(backend, loaded.meta), keys))
@@ -94,13 +94,13 @@ def _pieces(path: str, damaged_too: bool) -> Iterator[bytes]:
     except Corruption as problem:
         raise Failure(
             ERROR,
-            f"{problem}. With --skip-hash-check a restore takes what can be read, and names the "
-            f"keys in doubt",
+            f"{problem}. Restore with --skip-hash-check to salvage the readable data and list the "
+            "affected keys",
         ) from None
 
 
 def _tell(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:
-    """Name the keys whose values lie in rows that are not what was written."""
+    """Print the keys whose values are in rows with bad checksums."""
     names: dict[str, None] = {}
     others: dict[str, None] = {}
     for bucket, key in damaged:
@@ -114,4 +114,4 @@ def _tell(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:
         more = f" and {len(names) - _KEYS_NAMED} more" if len(names) > _KEYS_NAMED else ""
         complain(f"One or more values of these keys are damaged: {shown}{more}\n")
     if others:
-        complain(f"Damaged rows, taken as they are, of: {', '.join(others)}\n")
+        complain(f"Damaged rows were copied unchanged from these buckets: {', '.join(others)}\n")

@@ -1,8 +1,7 @@
-"""Unary calls without an event loop: what most commands make is one call, and then they end.
+"""A gRPC client for unary calls on a blocking socket, without an event loop.
 
-Importing Trio takes longer than such a command may. So what asks and waits for its answer does so on a
-blocking socket; framing, replies and what follows from a failure are those of the client on Trio, which the
-commands use that listen, wait for one another, or talk to several members at once.
+Most commands make a single call, which takes less time than importing Trio. This client shares its framing,
+response parsing and retry policy with the Trio client, which the streaming and concurrent commands use.
 """
 
 from __future__ import annotations
@@ -31,36 +30,36 @@ from .settings import Settings
 __all__ = ["BlockingClient", "ask_once", "check_login"]
 
 RECEIVE_BYTES = 64 << 10
-#: What a socket can be asked to wait for; shorter would mean not to wait at all.
+#: Minimum socket timeout; 0 would make the socket non-blocking.
 SHORTEST_SECONDS = 1e-3
-#: As good as for ever, and what a socket takes.
+#: Stands in for "no timeout", within the range that sockets accept.
 PATIENT_SECONDS = 86_400.0
 
 Answer = TypeVar("Answer")
 
 
 class _Late(Exception):
-    """The call's time is over."""
+    """The call's deadline has passed."""
 
 
 def ask_once(
     settings: Settings, path: str, request: Any, answer: type[Answer], *, patient: bool = False
 ) -> Answer:
-    """One call on a connection of its own. ``patient``: see ``BlockingClient.ask``.
+    """Make one call on a new connection. See ``BlockingClient.ask`` for ``patient``.
 
     Raises:
-        TercetError: It failed.
-        Failure: The login was refused.
+        TercetError: The call failed.
+        Failure: Authentication failed.
     """
     with BlockingClient(settings) as caller:
         return caller.ask(path, request, answer, patient=patient)
 
 
 def check_login(settings: Settings) -> None:
-    """Fail where nobody can be asked or a login is refused, before members are asked one by one.
+    """Validate the endpoint list and the credentials before contacting members one by one.
 
     Raises:
-        Failure: See above.
+        Failure: There are no endpoints, or authentication failed.
     """
     if settings.login is not None or not settings.endpoints:
         with BlockingClient(settings):
@@ -68,11 +67,11 @@ def check_login(settings: Settings) -> None:
 
 
 class BlockingClient:
-    """A client for unary calls, one at a time; use as a context manager, which logs in.
+    """A client for sequential unary calls. Entering it as a context manager authenticates.
 
     Args:
-        settings: How to reach the cluster.
-        endpoints: Those instead of the settings' own.
+        settings: The connection settings.
+        endpoints: Overrides the endpoints in ``settings``.
     """
 
     def __init__(self, settings: Settings, endpoints: Sequence[str] = ()) -> None:
@@ -80,7 +79,7 @@ class BlockingClient:
         self._given = endpoints or settings.endpoints
         self._endpoints = readable(self._given)
         self._next = 0
-        self._unreachable: dict[str, str] = {}  # why, by endpoint
+        self._unreachable: dict[str, str] = {}  # last dial error by endpoint
         self._line: _Line | None = None
         self._metadata: tuple[tuple[str, str], ...] = ()
 
@@ -101,14 +100,14 @@ class BlockingClient:
         self._leave()
 
     def ask(self, path: str, request: Any, answer: type[Answer], *, patient: bool = False) -> Answer:
-        """Make one call and read its answer, within the command's time. Raises ``TercetError``.
+        """Make one call within the command timeout and return the response. Raises ``TercetError``.
 
         Args:
-            path: Service and method.
+            path: The gRPC method path.
             request: A protobuf message.
-            answer: The class of the answer.
-            patient: The command's time is for finding a server, and if need be the time for dialling; one
-                that is found and gives signs of life may take as long as it wants.
+            answer: The response class.
+            patient: Apply the timeout (at least the dial timeout) only to connecting. A server that responds
+                to keepalive pings may then take as long as it needs.
         """
         check_size(request)
         until = time.monotonic() + self._settings.command_timeout
@@ -117,7 +116,7 @@ class BlockingClient:
         try:
             found = self._call(path, request, until, until + PATIENT_SECONDS if patient else until)
         except TercetError as error:
-            if not patient and time.monotonic() >= until:  # whatever went wrong on the way
+            if not patient and time.monotonic() >= until:  # report any error as a timeout
                 raise RequestTimedOut(DEADLINE) from error
             raise
         return cast("Answer", answer.FromString(found))  # type: ignore[attr-defined]
@@ -133,7 +132,7 @@ class BlockingClient:
         self._metadata = (("token", rpc.AuthenticateResponse.FromString(found).token),)
 
     def _call(self, path: str, request: Any, until: float, answered: float) -> bytes:
-        """A call's answer; connected ``until`` then, and answered then, by the monotonic clock."""
+        """Return the serialized response, given monotonic deadlines for connecting and for the response."""
         idempotent = path in READS or path.endswith("/Authenticate")
         attempts = RetryState(path, request.SerializeToString(), idempotent)
         try:
@@ -143,7 +142,7 @@ class BlockingClient:
             raise attempts.last or Unreachable(self._why_unreachable()) from None
 
     def _answer(self, attempts: RetryState, until: float, answered: float) -> bytes:
-        """Try until there is an answer, or an error that ends the call."""
+        """Retry until there is a response or a non-retryable error."""
         while True:
             line = self._connected(until)
             attempts.begin()
@@ -161,13 +160,13 @@ class BlockingClient:
                 time.sleep(min(_remaining(until), RETRY_SECONDS))
 
     def _connected(self, until: float) -> _Line:
-        """The present connection, or a new one; tries the endpoints in turn until the call's time is over."""
+        """Return the current connection, or dial the endpoints in turn until the deadline."""
         while self._line is None or not self._line.usable:
             url = self._endpoints[self._next % len(self._endpoints)]
             try:
                 self._line = _Line(_dial(self._settings, url, until), read_url(url).authority, self._settings)
             except OSError as problem:
-                why = "this is no address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
+                why = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
                 self._unreachable[self._given[self._next % len(self._given)]] = why
                 self._next += 1
                 time.sleep(min(_remaining(until), RETRY_SECONDS))
@@ -175,7 +174,7 @@ class BlockingClient:
 
     def _why_unreachable(self) -> str:
         told = "; ".join(f"{url}: {why}" for url, why in self._unreachable.items())
-        return f"no endpoint could be connected to in time: {told}"
+        return f"timed out connecting to all endpoints: {told}"
 
     def _leave(self) -> None:
         if self._line is not None:
@@ -195,7 +194,7 @@ class _Line:
         self.usable = True
 
     def unary(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...], until: float) -> bytes:
-        """One request, one answer. Raises ``RpcError``, ``ConnectionLost``, ``NotProcessed`` or ``_Late``."""
+        """Make a unary call. Raises ``RpcError``, ``ConnectionLost``, ``NotProcessed`` or ``_Late``."""
         try:
             stream = self._framing.open(path, metadata)
             reply = self._exchange(stream, framed(message), until)
@@ -205,17 +204,17 @@ class _Line:
         if trouble is not None:
             raise trouble
         if path == RANGE_STREAM:
-            return b"".join(reply.messages)  # which protobuf reads as one, merged
+            return b"".join(reply.messages)  # protobuf merges concatenated messages
         if len(reply.messages) != 1:
-            raise rpc_error(13, "a unary call must be answered by one message")
+            raise rpc_error(13, "expected exactly one response message for a unary call")
         return reply.messages[0]
 
     def close(self) -> None:
-        """Close at once."""
+        """Close the socket."""
         self._connection.close()
 
     def _exchange(self, stream: int, data: bytes, until: float) -> Reply:
-        """Send what the windows allow and take what comes, until the server has ended the call."""
+        """Send within the flow-control windows and receive until the server ends the stream."""
         reply, ended, unsent = Reply(), False, True
         while not ended:
             if unsent:
@@ -229,7 +228,7 @@ class _Line:
         return reply
 
     def _take(self, event: Event, stream: int, reply: Reply) -> bool:
-        """Take an event; whether it ends the call."""
+        """Handle an event and return whether it ends the call."""
         kind, about, value = event
         if kind == "goaway":
             self.usable = False
@@ -256,7 +255,7 @@ class _Line:
                 raise _Late from None
 
     def _receive(self, until: float) -> bytes:
-        """What comes next; a server that is silent is asked for a sign of life, and given up without one."""
+        """Receive data. Ping an idle server, and fail if the ping times out."""
         heard, asked = time.monotonic(), False
         while True:
             patience = heard + self._silence + (self._patience if asked else 0.0)
@@ -268,7 +267,7 @@ class _Line:
                 if time.monotonic() < patience:
                     continue
                 if asked:
-                    raise ConnectionLost("the server has fallen silent") from None
+                    raise ConnectionLost("keepalive ping timed out") from None
                 asked = True
                 self._framing.ping()
                 self._send(until)
@@ -286,7 +285,7 @@ def _reset(code: int) -> TercetError:
 
 
 def _remaining(until: float) -> float:
-    """The seconds that are left, more than none. Raises ``_Late``."""
+    """Return the seconds until the deadline. Raises ``_Late`` if it has passed."""
     left = until - time.monotonic()
     if left <= 0:
         raise _Late
@@ -294,7 +293,7 @@ def _remaining(until: float) -> float:
 
 
 def _dial(settings: Settings, url: str, until: float) -> socket.socket:
-    """Connect and, where the URL asks for it, shake hands. ``OSError`` when it fails or takes too long."""
+    """Connect, with a TLS handshake if required. Raises ``OSError`` on failure or timeout."""
     address = read_url(url)
     patience = min(max(settings.dial_timeout, SHORTEST_SECONDS), _remaining(until))
     if address.path:
@@ -317,7 +316,7 @@ def _connected_to(family: int, place: Any, patience: float) -> socket.socket:
 
 
 def _connected_by_name(address: Address, patience: float) -> socket.socket:
-    """To the first of the host's addresses that takes the connection."""
+    """Connect to the first of the host's addresses that accepts."""
     trouble: OSError | None = None
     host = _host(address.host)
     for family, _, _, _, place in socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM):
@@ -332,7 +331,7 @@ def _connected_by_name(address: Address, patience: float) -> socket.socket:
 
 
 def _host(name: str) -> str | bytes:
-    """A host's name for a look-up; in bytes it is not taken for IDNA, which would take long to import."""
+    """Encode an ASCII host name as bytes, which avoids the slow import of the IDNA codec."""
     return name.encode() if name.isascii() else name
 
 

@@ -1,4 +1,4 @@
-"""Unary calls as etcdctl makes them: its limit on what is sent, its words for what goes wrong."""
+"""Unary calls with etcdctl's request size limit and error messages."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _CODES: Final = (
     "PermissionDenied", "ResourceExhausted", "FailedPrecondition", "Aborted", "OutOfRange", "Unimplemented",
     "Internal", "Unavailable", "DataLoss", "Unauthenticated",
 )  # fmt: skip
-#: Calls that only read: they may be made again when an answer was lost.
+#: Read-only calls, which are safe to retry after a lost response.
 READS: Final = frozenset({
     "/etcdserverpb.KV/Range", RANGE_STREAM,
     "/etcdserverpb.Lease/LeaseTimeToLive", "/etcdserverpb.Lease/LeaseLeases",
@@ -49,16 +49,16 @@ READS: Final = frozenset({
 })  # fmt: skip
 
 Answer = TypeVar("Answer")
-#: Stands for an endpoint that nobody can read: it refuses.
+#: Replaces an unparsable endpoint; connections to it are refused.
 NOWHERE: Final = "http://127.0.0.1:0"
 
 
 class TooLarge(Rejected):
-    """A request that is not even sent."""
+    """The request exceeds the size limit and was not sent."""
 
 
 def error_text(error: TercetError) -> str:
-    """What etcdctl says about an error: etcd's own text where the server sent one, else gRPC's."""
+    """Format an error as etcdctl does: etcd's message if the server sent one, otherwise gRPC's."""
     if isinstance(error, TooLarge):
         return str(error)
     if isinstance(error, RpcError):
@@ -72,7 +72,7 @@ def error_text(error: TercetError) -> str:
 
 
 def readable(endpoints: Sequence[str]) -> list[str]:
-    """Endpoints that can be dialled; those that nobody can read refuse. ``Failure`` when there are none."""
+    """Return the endpoints with unparsable ones replaced by ``NOWHERE``. Raises ``Failure`` if empty."""
     if not endpoints:
         raise Failure(BAD_CONNECTION, "etcdclient: no available endpoints")
     return [_readable(url) for url in endpoints]
@@ -98,14 +98,14 @@ def check_size(request: Any) -> None:
 
 
 def login_failed(error: TercetError, wall: Callable[[], float]) -> None:
-    """What a refused login means: it is told when no login is needed, else it ends the command.
+    """Handle an authentication error: warn if auth is disabled, and fail otherwise.
 
     Args:
-        error: Why.
-        wall: Tells the Unix time in seconds.
+        error: The error of the Authenticate call.
+        wall: Returns the Unix time in seconds.
 
     Raises:
-        Failure: The command cannot go on.
+        Failure: The command cannot continue.
     """
     if not isinstance(error, RpcError) or error.message != "etcdserver: authentication is not enabled":
         raise Failure(BAD_CONNECTION, error_text(error)) from None
@@ -113,19 +113,19 @@ def login_failed(error: TercetError, wall: Callable[[], float]) -> None:
 
 
 def tell_why(error: TercetError, wall: Callable[[], float]) -> None:
-    """Tell why nobody could be reached: the error's own text, etcdctl's, says only that time is over."""
+    """Log why no endpoint was reachable, since etcdctl's own message only reports a deadline."""
     if why := why_unreachable(error):
         _warn(why, wall)
 
 
 def why_unreachable(error: TercetError) -> str:
-    """Why nobody could be reached, endpoint by endpoint; "" when somebody was."""
+    """Return the dial errors by endpoint, or "" if the error has another cause."""
     return next((str(one) for one in (error, error.__cause__) if isinstance(one, Unreachable)), "")
 
 
 def _warn(text: str, wall: Callable[[], float]) -> None:
-    """What went wrong in a call, in the words of etcd's client library, as one JSON line."""
-    import json  # only here: rarely needed, as is the time; the members' own log takes longer to import
+    """Log a failed call as one JSON line, in the format of etcd's client library."""
+    import json  # lazy: rarely needed; the server's logger is slower to import
     from datetime import UTC, datetime
 
     time = datetime.fromtimestamp(wall(), UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -136,14 +136,14 @@ def _warn(text: str, wall: Callable[[], float]) -> None:
 async def ask(
     client: RpcClient, path: str, request: Any, answer: type[Answer], *, timeout: float | None = None
 ) -> Answer:
-    """Make one call and read its answer. Raises ``TercetError``.
+    """Make one call and return the response. Raises ``TercetError``.
 
     Args:
-        client: Entered and logged in.
-        path: Service and method.
+        client: An open, authenticated client.
+        path: The gRPC method path.
         request: A protobuf message.
-        answer: The class of the answer.
-        timeout: Seconds; None: the command's.
+        answer: The response class.
+        timeout: In seconds; None uses the command timeout.
     """
     check_size(request)
     read = answer.FromString  # type: ignore[attr-defined]
@@ -152,7 +152,7 @@ async def ask(
     try:
         found: Answer = await client.call(path, request, read, patience, idempotent=path in READS)
     except TercetError as error:
-        if clock.monotonic() >= until:  # whatever went wrong on the way
+        if clock.monotonic() >= until:  # report any error as a timeout
             raise RequestTimedOut(DEADLINE) from error
         raise
     return found

@@ -1,4 +1,4 @@
-"""Which command a command line means, and what to say when it means none."""
+"""Resolve a command line to a command, with suggestions for unknown ones."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ DISTANCE_MAX = 2
 
 
 class UnknownCommand(Exception):
-    """No command of that name; the text has suggestions."""
+    """The command does not exist. The message includes suggestions."""
 
 
 def all_flags(program: Program, path: tuple[Command, ...]) -> dict[str, Flag]:
-    """Every flag that the last command of ``path`` takes, by name."""
+    """Return all flags that the last command of ``path`` accepts, by name."""
     flags = {flag.name: flag for flag in program.flags}
     for command in path:
         flags.update((flag.name, flag) for flag in command.inherited)
@@ -27,12 +27,12 @@ def all_flags(program: Program, path: tuple[Command, ...]) -> dict[str, Flag]:
 
 
 def find(program: Program, words: Sequence[str]) -> tuple[tuple[Command, ...], list[str]]:
-    """The commands from the root to the one that is meant, and the other words.
+    """Return the path from the root to the selected command, and the remaining arguments.
 
-    A flag that is not known here is taken to have a value, as the word behind it.
+    An unknown flag is assumed to consume the next argument as its value.
 
     Raises:
-        UnknownCommand: The first argument is no command.
+        UnknownCommand: The first argument is not a command.
     """
     path: tuple[Command, ...] = (program.root,)
     rest = list(words)
@@ -58,7 +58,7 @@ def find(program: Program, words: Sequence[str]) -> tuple[tuple[Command, ...], l
 
 
 def _argument(flags: dict[str, Flag], words: list[str]) -> int | None:
-    """Where the first word is that is neither a flag nor a flag's value."""
+    """Return the index of the first positional argument, or None."""
     shorts = {flag.short: flag for flag in flags.values() if flag.short}
     position = 0
     while position < len(words):
@@ -80,7 +80,7 @@ def _argument(flags: dict[str, Flag], words: list[str]) -> int | None:
 
 
 def suggestions(command: Command, typed: str) -> list[str]:
-    """Names of sub-commands that are nearly ``typed``, or begin with it."""
+    """Return the subcommands that are similar to ``typed`` or start with it."""
     return [
         child.name
         for child in command.children
@@ -93,7 +93,7 @@ def suggestions(command: Command, typed: str) -> list[str]:
 
 
 def _distance(one: str, other: str) -> int:
-    """Levenshtein's distance."""
+    """Return the Levenshtein distance."""
     row = list(range(len(other) + 1))
     for index, letter in enumerate(one, 1):
         before, row[0] = row[0], index

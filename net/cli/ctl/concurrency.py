@@ -1,7 +1,8 @@
-"""Locks and elections as etcd's own recipes make them: keys in order of creation below one prefix.
+"""Locks and elections compatible with etcd's ``concurrency`` package.
 
-Each contender has a key with its lease's id; the oldest one wins, and the others wait until the key created
-just before theirs is deleted. Programs that use etcd's recipes and these commands contend with each other.
+Each contender creates a key under a common prefix, named after its lease ID. The oldest key wins, and every
+other contender waits for the deletion of its predecessor. These commands therefore interoperate with programs
+that use etcd's recipes.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ TXN: Final = "/etcdserverpb.KV/Txn"
 
 
 class Session:
-    """A lease that is kept alive; its keys go with it."""
+    """A lease that is kept alive. Its keys are deleted when it expires."""
 
     def __init__(self, client: RpcClient, lease: int, ttl: int, alive: KeepAlive) -> None:
         self.client = client
@@ -49,7 +50,7 @@ async def session(client: RpcClient, ttl: int) -> AsyncIterator[Session]:
 
 
 async def first_key(client: RpcClient, prefix: bytes) -> rpc.RangeResponse:
-    """Who is first below a prefix: a range's answer with the oldest key, or none."""
+    """Return a range response with the oldest key under the prefix, if there is one."""
     request = rpc.RangeRequest(
         key=prefix,
         range_end=prefix_end(prefix),
@@ -61,7 +62,7 @@ async def first_key(client: RpcClient, prefix: bytes) -> rpc.RangeResponse:
 
 
 class Mutex:
-    """One key below a prefix. ``header`` is that of the answer that made it the first."""
+    """One contender's key. ``header`` is from the response that showed it to be the oldest."""
 
     def __init__(self, owner: Session, name: bytes) -> None:
         self._session = owner
@@ -71,7 +72,7 @@ class Mutex:
         self.header = rpc.ResponseHeader()
 
     async def enter(self, value: bytes) -> bool:
-        """Create the key, unless it is there; True when it is the oldest below the prefix."""
+        """Create the key if it does not exist, and return whether it is the oldest under the prefix."""
         client = self._session.client
         put = rpc.RequestOp(request_put=rpc.PutRequest(key=self.key, value=value, lease=self._session.lease))
         own = rpc.RequestOp(request_range=rpc.RangeRequest(key=self.key))
@@ -116,10 +117,10 @@ class Mutex:
 
     @asynccontextmanager
     async def holding(self, message: str) -> AsyncIterator[None]:
-        """Run the body while the key and the session are alive; call it after ``wait``.
+        """Run the body while the key and the session are alive. Call this after ``wait``.
 
         Raises:
-            Failure: With ``message``: either was lost. The body did not start, or was cancelled.
+            Failure: With ``message``, if either was lost. The body did not start or was cancelled.
         """
         owner = self._session
         owned = OwnedKey(self.key, self.revision, owner.lease, owner.ttl)
@@ -136,7 +137,7 @@ class Mutex:
             raise Failure(ERROR, message) from error
 
     async def leave(self) -> None:
-        """Delete the key if it is the one that was created; once."""
+        """Delete the key if it still has the create revision from ``enter``."""
         same = rpc.Compare(
             result=rpc.Compare.EQUAL,
             target=rpc.Compare.CREATE,

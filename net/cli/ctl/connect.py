@@ -1,4 +1,4 @@
-"""From settings to a client: the ports of this machine, and ``RpcClient`` with the settings' credentials."""
+"""Create an ``RpcClient`` from the command's settings."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ __all__ = ["connect", "lookup_services", "world"]
 
 
 def world() -> World:
-    """This machine's ports; nothing is logged or counted."""
+    """Return a real ``World`` without logging or metrics."""
     return quiet_world("ctl")
 
 
 @asynccontextmanager
 async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIterator[RpcClient]:
-    """A client that is logged in where there is a user, for commands that ``--command-timeout`` does not end.
+    """Yield a client, authenticated if a user is set, for commands that outlive ``--command-timeout``.
 
-    ``endpoints``: those instead of the settings' own.
+    ``endpoints`` overrides the endpoints in ``settings``.
 
     Raises:
-        Failure: The login was refused.
+        Failure: Authentication failed.
     """
     client = open_client(
         world(),
@@ -56,7 +56,7 @@ async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIte
 
 
 def lookup_services(name: str) -> tuple[tuple[str, int], ...]:
-    """A name's SRV records. Raises ``OSError`` when there are none."""
+    """Return a name's SRV records. Raises ``OSError`` if there are none."""
     try:
         return trio.run(RealNetwork().lookup_services, name)
     except ValueError as error:

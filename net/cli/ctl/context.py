@@ -1,7 +1,7 @@
-"""What a command knows while it runs: its flags and arguments, the environment, and where output goes.
+"""The execution context of a command: flags, arguments, environment and printer.
 
-A command checks its arguments first and only then asks for ``settings`` or ``connect``: wrong arguments are
-told before wrong certificates, and those before a server that does not answer.
+Commands validate their arguments before calling ``settings`` or ``connect``, so errors are reported in this
+order: arguments, certificates, connection.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ __all__ = ["Context"]
 
 Result = TypeVar("Result")
 
-#: What a watch may take from variables instead of arguments; they name no flags.
+#: Variables that ``watch`` accepts in place of arguments. They do not correspond to flags.
 WATCH_VARIABLES = ("WATCH_KEY", "WATCH_RANGE_END")
-#: Whatever ``--keepalive-time`` says: etcd hangs up on who asks for signs of life more often than every 5 s,
-#: and gRPC's own clients ask every 10 s at most.
+#: Lower bound for ``--keepalive-time``. etcd disconnects clients that ping more often than every 5 s, and
+#: gRPC's own clients ping at most every 10 s.
 PING_SECONDS_MIN = 10.0
-#: Where ``--keepalive-timeout`` is none.
+#: Used if ``--keepalive-timeout`` is not positive.
 PONG_SECONDS = 20.0
 
 
 class Context:
-    """One run of one command."""
+    """The state of one command invocation."""
 
     def __init__(
         self,
@@ -58,14 +58,14 @@ class Context:
         self._values: dict[str, Value] = {name: flag.default for name, flag in self._flags.items()}
         self._values.update(parsed.given)
         self.given = frozenset(parsed.given)
-        self.chosen = set(self.given)  # ... and those that variables name, once they were looked at
+        self.chosen = set(self.given)  # also flags set by variables, once those are read
         self._found: Settings | None = None
         self._printer: Printer | None = None
 
     # Flags.
 
     def has(self, name: str) -> bool:
-        """Whether this program's command has the flag at all."""
+        """Return whether the command defines the flag."""
         return name in self._flags
 
     def text(self, name: str) -> str:
@@ -78,11 +78,11 @@ class Context:
         return cast("int", self._values[name])
 
     def raw(self, position: int) -> bytes:
-        """An argument as the bytes that were typed."""
+        """Return a positional argument as raw bytes."""
         return os.fsencode(self.arguments[position])
 
     def need(self, fine: bool, text: str) -> None:
-        """Fail as for wrong arguments unless ``fine``."""
+        """Raise a ``BAD_ARGS`` failure unless ``fine`` is true."""
         if not fine:
             raise Failure(BAD_ARGS, text)
 
@@ -90,7 +90,7 @@ class Context:
 
     @property
     def printer(self) -> Printer:
-        """What prints answers, by ``--write-out`` and ``--hex``."""
+        """The printer selected by ``--write-out`` and ``--hex``."""
         if self._printer is None:
             from .printers.printer import printer_for
 
@@ -101,14 +101,14 @@ class Context:
         return self._printer
 
     def show(self, kind: str, answer: Any, *more: Any) -> None:
-        """Print an answer; see ``Printer.show``."""
+        """Print a response; see ``Printer.show``."""
         self.printer.show(kind, answer, *more)
 
     def settings(self, format_first: bool = False) -> Settings:
-        """Take the environment in, then check what it takes to reach the cluster, in etcdctl's order; once.
+        """Read the environment and return the validated connection settings. The result is cached.
 
-        Endpoints are looked up, a password is asked for if need be; formats come before certificates, or
-        before everything.
+        Validation follows etcdctl's order and may resolve endpoints and prompt for a password. The output
+        format is checked before the certificates, or first of all with ``format_first``.
         """
         if self._found is None:
             self._found = self._source(format_first)
@@ -132,7 +132,7 @@ class Context:
         return self._settings(endpoints, self._tls("", server_name), login)
 
     def destination(self, endpoint: str) -> Settings:
-        """How to reach the other cluster of ``make-mirror``."""
+        """Return the connection settings for the destination cluster of ``make-mirror``."""
         tls = self._tls("dest-")
         login = self._login(self.text("dest-user"), self.text("dest-password"))
         return self._settings((endpoint,), tls, login)
@@ -150,7 +150,7 @@ class Context:
         return Settings(endpoints, command, tls, login, dial, silence, answer)
 
     def _variables(self) -> dict[str, Flag]:
-        """The environment variables that stand for flags: of those that this command has from above."""
+        """Map environment variable names to the command's global and inherited flags."""
         above = (*self.program.flags, *(flag for one in self.path[:-1] for flag in one.inherited))
         return {
             f"{self.program.prefix}_{flag.name.upper().replace('-', '_')}": flag
@@ -158,7 +158,7 @@ class Context:
         }
 
     def _tell_flags(self) -> None:
-        """What every global flag is in the end, as environment variables; passwords are not told."""
+        """Print the effective global flags as environment variables, with passwords masked."""
         for variable, flag in self._variables().items():
             value = self._values[flag.name]
             if value and flag.name in ("password", "user"):
@@ -166,7 +166,7 @@ class Context:
             complain(f"{variable}={_shown(value)}\n")
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: object) -> Result:
-        """Run a command's asynchronous part. Errors of calls become failures with status 1."""
+        """Run a command's async part. RPC errors become failures with status 1."""
         import trio
 
         from tercet.core.errors import TercetError
@@ -204,7 +204,7 @@ class Context:
                 self.chosen.add(flag.name)
                 try:
                     self._values[flag.name] = flag_value(flag, word)
-                except ValueError:  # such a variable is as good as none, but what is not yes is no
+                except ValueError:  # as in Go: booleans become false, other flags keep their default
                     self._values[flag.name] = flag.kind != "bool" and flag.default
 
     def _endpoints(self) -> tuple[str, ...]:
@@ -235,7 +235,7 @@ class Context:
         return tls
 
     def _login(self, user: str, password: str) -> tuple[str, str] | None:
-        """The name and the password; None when one of them is empty: then nobody logs in."""
+        """Return (name, password), or None if either is empty."""
         if not user:
             return None
         name, colon, secret = user.partition(":")
@@ -249,7 +249,7 @@ class Context:
 
 
 def _shown(value: Value) -> str:
-    """A flag's value as the command line would take it."""
+    """Format a flag's value in command-line syntax."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, tuple):
@@ -263,7 +263,9 @@ def _first(group: BaseExceptionGroup[Any]) -> Any:
 
 
 def discovered(domain: str, service: str, insecure: bool) -> tuple[str, ...]:
-    """Client URLs from a domain's SRV records. Insecure ones are dropped, and told, unless they are accepted.
+    """Return client URLs from a domain's SRV records.
+
+    Plaintext URLs are skipped with a warning unless ``insecure`` is true.
 
     Raises:
         Failure: There are no such records.

@@ -1,4 +1,4 @@
-"""Work on a data directory that no member uses."""
+"""Offline operations on the data directory of a stopped member."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def check_data_format(data_dir: str, wal_dir: str = "") -> None:
 
 
 def defragment(data_dir: str, wal_dir: str = "") -> None:
-    """Rewrite the directory's database without holes, Tercet's or one that is still etcd's.
+    """Defragment the directory's database, which may be in Tercet's or etcd's format.
 
     Args:
-        data_dir: With ``member`` in it.
-        wal_dir: Of the log, whose lock keeps a member from starting meanwhile; "": the data directory's own.
+        data_dir: The directory that contains ``member``.
+        wal_dir: The WAL directory, or "" for the default. Its lock keeps a member from starting meanwhile.
 
     Raises:
-        Failure: There is none, or a member uses it.
+        Failure: There is no database, or it is in use.
         UnsupportedFormat: This build cannot read the directory; nothing was modified.
     """
     check_data_format(data_dir, wal_dir)
@@ -50,7 +50,7 @@ def defragment(data_dir: str, wal_dir: str = "") -> None:
     if os.path.exists(path):
         log = wal_dir or os.path.join(data_dir, "member", "wal")
         if not glob.glob(os.path.join(glob.escape(log), "*.wal")):
-            raise Failure(ERROR, f"there is no log in {log}: name the directory of the log with --wal-dir")
+            raise Failure(ERROR, f"there is no WAL in {log}: specify its directory with --wal-dir")
         if is_open(path):
             raise in_use(path)
         trio.run(_defragment, os.path.join(log, "lock"), path)
@@ -61,14 +61,14 @@ def defragment(data_dir: str, wal_dir: str = "") -> None:
 
 
 def in_use(path: str) -> Failure:
-    """The failure when a member has the database open."""
+    """Return the failure for a database that a member has open."""
     return Failure(ERROR, f"cannot open database at {path} (the data directory is in use)")
 
 
 def is_open(path: str) -> bool:
-    """Whether a process has the backend open: LMDB keeps a lock on a file beside it as long.
+    """Return whether a process has the backend open, based on LMDB's lock file.
 
-    A member whose log is elsewhere is recognized by this even when a wrong log was named.
+    This detects a running member even if the wrong WAL directory was given.
     """
     try:
         descriptor = os.open(f"{path}-lock", os.O_RDWR | os.O_CLOEXEC)
@@ -91,7 +91,7 @@ def _defragment_etcds(path: str) -> None:
         file, place = PartFile(path), 0
         try:
             for chunk in export.chunks(CHUNK_BYTES):
-                if place < export.size:  # behind it comes the hash of a snapshot
+                if place < export.size:  # omit the snapshot's trailing hash
                     file.write(chunk)
                 place += len(chunk)
             file.finish()

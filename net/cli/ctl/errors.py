@@ -1,7 +1,7 @@
-"""How a command fails: a text for standard error and an exit status, both as etcdctl has them.
+"""Command failures, with etcdctl's messages and exit statuses.
 
-Statuses: 1 the server said no, 2 no connection or no login, 3 bad input to read, 4 a format or option value
-that is not supported, 5 interrupted or cancelled, 6 input/output, 128 wrong arguments.
+Statuses: 1 server error, 2 connection or authentication failure, 3 invalid input, 4 unsupported format or
+option value, 5 interrupted or cancelled, 6 I/O error, 128 invalid arguments.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ BAD_ARGS: Final = 128
 
 
 class Failure(Exception):
-    """Ends the program: ``Error: text`` on standard error, then ``status``. An empty text prints nothing."""
+    """Print ``Error: text`` to stderr, unless ``text`` is empty, and exit with ``status``."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)

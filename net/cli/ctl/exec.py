@@ -1,4 +1,4 @@
-"""Commands that a command line runs for its user, and how Go programs word their failures."""
+"""Run user commands and describe their failures as Go does."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..goflags.go_format import quoted
 
 __all__ = ["run_command"]
 
-#: Go's words for the signals that end a process.
+#: Go's names for the signals that terminate a process.
 _SIGNALS: Final = {
     signal.SIGHUP: "hangup", signal.SIGINT: "interrupt", signal.SIGQUIT: "quit",
     signal.SIGABRT: "aborted", signal.SIGKILL: "killed", signal.SIGSEGV: "segmentation fault",
@@ -22,7 +22,7 @@ _SIGNALS: Final = {
 
 
 async def run_command(command: Sequence[str], environment: Mapping[str, str]) -> str:
-    """Run a command with our output as its own; why it failed, "" when it did not."""
+    """Run a command with inherited stdout and stderr. Return the error message, or "" on success."""
     try:
         done = await trio.run_process(
             list(command), check=False, env=dict(environment), stdin=subprocess.DEVNULL

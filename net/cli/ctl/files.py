@@ -1,4 +1,4 @@
-"""Files on the machine of whoever types a command: snapshots are read from it and written to it."""
+"""Read and write local snapshot files."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ __all__ = ["PartFile", "opened", "reason"]
 
 
 def reason(problem: OSError) -> str:
-    """An error's reason as Go words it."""
+    """Return an OS error's message in Go's style."""
     return (problem.strerror or str(problem)).lower()
 
 
 @contextmanager
 def opened(path: str, asked: str = "open") -> Iterator[tuple[Read, int]]:
-    """A file as a function that gives bytes by position, and its size.
+    """Yield a positional read function for a file, and the file's size.
 
     Args:
-        path: Of the file.
-        asked: What a failure says was tried.
+        path: The file to open.
+        asked: The operation to name in the error message.
 
     Raises:
-        Failure: There is no such file, or the body found no database in it.
+        Failure: The file cannot be read, or the body found it to be an invalid database.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -38,14 +38,14 @@ def opened(path: str, asked: str = "open") -> Iterator[tuple[Read, int]]:
         yield (lambda offset, length: os.pread(descriptor, length, offset)), os.fstat(descriptor).st_size
     except DamagedDatabase:
         raise Failure(ERROR, "invalid database") from None
-    except OSError as problem:  # it cannot be read
+    except OSError as problem:
         raise Failure(ERROR, f"open {path}: {reason(problem)}") from None
     finally:
         os.close(descriptor)
 
 
 class PartFile:
-    """A file that has its name only once it is whole: written as ``PATH.part``."""
+    """A file that is written as ``PATH.part`` and renamed once complete."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -58,7 +58,7 @@ class PartFile:
             ) from None
 
     def write(self, data: bytes) -> None:
-        """Append. Raises ``Failure`` when the disk is full or broken."""
+        """Append data. Raises ``Failure`` on a disk error."""
         view = memoryview(data)
         try:
             while view:
@@ -67,7 +67,7 @@ class PartFile:
             raise Failure(INTERRUPTED, f"write {self.part}: {reason(problem)}") from None
 
     def finish(self) -> None:
-        """Make it durable under its name."""
+        """Sync the file and rename it to its final name."""
         try:
             os.fsync(self._descriptor)
             os.replace(self.part, self._path)
@@ -79,7 +79,7 @@ class PartFile:
             ) from None
 
     def close(self) -> None:
-        """Close, and remove what was not finished."""
+        """Close the file, and delete it if it is unfinished."""
         os.close(self._descriptor)
         if os.path.exists(self.part):
             os.unlink(self.part)

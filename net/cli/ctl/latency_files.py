@@ -1,4 +1,4 @@
-"""Latencies on disk: a distribution each, one log of all, and a picture."""
+"""Write latency histograms as distribution files, a combined log and a plot."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ __all__ = ["write_latencies"]
 
 
 def write_latencies(stem: Path, by_name: Mapping[str, Latencies], started: float) -> None:
-    """Write ``STEM-NAME.hgrm``, ``STEM.hlog`` and ``STEM.svg``; folders are made.
+    """Write ``STEM-NAME.hgrm``, ``STEM.hlog`` and ``STEM.svg``, creating directories as needed.
 
     Args:
-        stem: the beginning of all their names.
-        by_name: names without commas and spaces.
-        started: Unix time; what was measured ends now.
+        stem: The common path prefix.
+        by_name: Histograms by name. Names must not contain commas or spaces.
+        started: Start of the measurement in Unix time; it ends now.
 
     Raises:
-        OSError: one could not be written; those before it are there.
+        OSError: A file could not be written. Earlier files remain.
     """
     stem.parent.mkdir(parents=True, exist_ok=True)
     for name, one in by_name.items():

@@ -1,4 +1,4 @@
-"""The entry points. Hardly anything is imported before an interrupt ends the program as it ends any other."""
+"""The entry points. They restore the default SIGINT handler before any slow import."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["etcdctl", "etcdutl"]
 
 
 def etcdctl() -> None:
-    """``tercetctl``: two command lines, one for each of etcd's APIs."""
+    """Run ``tercetctl`` with the v3 or the v2 commands, depending on ``ETCDCTL_API``."""
     _prepare()
     if os.environ.get("ETCDCTL_API") == "2":
         from ..ctl_v2.run import run_api_2
@@ -25,7 +25,7 @@ def etcdctl() -> None:
 
 
 def etcdutl() -> None:
-    """``tercetutl``."""
+    """Run ``tercetutl``."""
     _prepare()
     from .definitions.etcdutl import ETCDUTL
     from .run import run_program
@@ -35,16 +35,16 @@ def etcdutl() -> None:
 
 def _prepare() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    gc.disable()  # until everything is imported: there is no garbage in that, and looking takes a tenth of it
+    gc.disable()  # imports create no garbage, and collections add 10% to their time
 
 
 def _end(run: Callable[[], int]) -> None:
     try:
         status = run()
         for stream in (sys.stdout, sys.stderr):
-            if stream is not None:  # it may have been closed from the start
+            if stream is not None:  # it may have been closed at startup
                 stream.flush()
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # nobody reads any more
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the reader has exited
         status = 1
-    os._exit(status)  # taking the interpreter apart takes longer than many a command
+    os._exit(status)  # interpreter shutdown takes longer than many commands

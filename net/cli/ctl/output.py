@@ -1,4 +1,4 @@
-"""Where a command's words go: standard output and standard error, byte for byte, at once."""
+"""Unbuffered, byte-exact output to stdout and stderr."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ __all__ = ["complain", "warn", "write", "write_bytes"]
 
 
 def write_bytes(data: bytes) -> None:
-    """Write to standard output at once: others may be waiting for a line."""
+    """Write to stdout and flush, since another process may be waiting for the line."""
     sys.stdout.buffer.write(data)
     sys.stdout.buffer.flush()
 
 
 def write(text: str) -> None:
-    """Write text to standard output; what came in as bytes leaves as the same bytes."""
+    """Write text to stdout, restoring surrogate-escaped bytes."""
     write_bytes(text.encode("utf-8", "surrogateescape"))
 
 
@@ -26,7 +26,7 @@ def complain(text: str) -> None:
 
 
 def warn(level: str, text: str) -> None:
-    """One line of the log format that etcd 3.4's command line has, on standard error."""
+    """Write one line to stderr in the log format of etcdctl 3.4."""
     now = time.time()
     moment = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now)) + f".{int(now % 1 * 1e6):06d}"
     complain(f"{moment} {level} | {text}\n")

@@ -1,4 +1,4 @@
-"""Passwords from a terminal without showing them, or from a pipe."""
+"""Read passwords from a terminal without echo, or from a pipe."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["ask_password", "new_password", "piped_password"]
 
 @contextlib.contextmanager
 def _silent() -> Iterator[None]:
-    """The terminal shows nothing of what is typed; a pipe never does."""
+    """Disable echo if stdin is a terminal."""
     try:
         descriptor = sys.stdin.fileno()
         before = termios.tcgetattr(descriptor)
@@ -35,8 +35,8 @@ def _line() -> str:
 
 
 def ask_password(prompt: str) -> str:
-    """Ask once; an empty answer is an answer."""
-    with _silent():  # first: what was typed before the prompt is thrown away
+    """Prompt for a password, which may be empty."""
+    with _silent():  # before the prompt, because it discards typed-ahead input
         write(prompt)
         secret = _line()
     write("\n")
@@ -44,7 +44,7 @@ def ask_password(prompt: str) -> str:
 
 
 def new_password(user: str) -> str:
-    """Ask twice for a new password. Fails when it is empty or the two differ."""
+    """Prompt twice for a new password. Fails if it is empty or the two entries differ."""
     first = ask_password(f"Password of {user}: ")
     if not first:
         raise Failure(BAD_ARGS, "empty password")
@@ -54,6 +54,6 @@ def new_password(user: str) -> str:
 
 
 def piped_password() -> str:
-    """The first word of standard input."""
+    """Return the first word of standard input."""
     words = _line().split()
     return words[0] if words else ""

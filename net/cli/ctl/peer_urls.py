@@ -1,6 +1,6 @@
-"""Which URLs of peers are sent to a cluster, and what is said of the others: as etcd's client library has it.
+"""Validate peer URLs with the rules and messages of etcd's client library.
 
-That library lets Go take a URL apart and then asks for a scheme, a host with a port, and no path.
+The library parses a URL with Go's ``net/url`` and then requires a scheme, a host with a port, and no path.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _ADDRESS: Final = re.compile(r"(?:[^:\[\]]*|\[[^\[\]]*\]):[0-9]*")
 
 
 def check_peer_urls(urls: list[str]) -> None:
-    """Fail unless each is the URL of a peer."""
+    """Raise ``Failure`` unless every URL is a valid peer URL."""
     for url in urls:
         problem = _problem(url.strip())
         if problem:
@@ -30,7 +30,7 @@ def check_peer_urls(urls: list[str]) -> None:
 
 
 def _problem(url: str) -> str:
-    """What is wrong with a URL, "" for nothing."""
+    """Return the error for an invalid peer URL, or ""."""
     wrong = _misspelt(url)
     if wrong:
         return f"parse {quoted(url)}: {wrong}"
@@ -44,7 +44,7 @@ def _problem(url: str) -> str:
 
 
 def _misspelt(url: str) -> str:
-    """Why it is no URL at all, "" when it is one."""
+    """Return Go's parse error for a URL, or ""."""
     if _CONTROL.search(url):
         return "net/url: invalid control character in URL"
     if url.startswith(":"):
@@ -65,7 +65,7 @@ def _misspelt(url: str) -> str:
 
 
 def _authority(url: str) -> tuple[str, str]:
-    """Host with port, and path; the user is left out."""
+    """Return ``host:port`` and the path, without user info."""
     rest = re.split(r"[?#]", url, maxsplit=1)[0]
     scheme = _SCHEME.match(rest)
     rest = rest[scheme.end() :] if scheme else rest

@@ -1,4 +1,4 @@
-"""A progress bar: counts, percent and time left; the bar itself only on a terminal that is wide enough."""
+"""A progress bar with counts, percentage and time left. The bar is omitted on narrow terminals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BAR_MIN = 3
 
 
 class ProgressBar:
-    """``show`` draws it anew over itself, ``finish`` ends its line."""
+    """A one-line progress bar. ``show`` redraws it and ``finish`` ends the line."""
 
     def __init__(self, total: int) -> None:
         self._total = total
@@ -22,12 +22,12 @@ class ProgressBar:
         self.done = 0
 
     def show(self) -> None:
-        """Draw what is done by now."""
+        """Draw the current progress."""
         left = self._left()
         self._draw(f" {left}" if left else "")
 
     def finish(self) -> None:
-        """Draw the end, with the time it took."""
+        """Draw the final state with the elapsed time."""
         self.done = self._total
         took = max(1, round(time.monotonic() - self._started))
         self._draw(f" {duration_text(took)}")

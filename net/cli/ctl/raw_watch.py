@@ -1,6 +1,7 @@
-"""A watch whose answers are kept as the server sent them, and that goes on over lost connections.
+"""A watch that returns raw responses and resumes after a lost connection.
 
-The client library's ``Watch`` tells events; here headers, progress and the way a watch ends are printed, too.
+The client library's ``Watch`` only yields events, but the commands also print headers, progress notifications
+and cancellations.
 """
 
 from __future__ import annotations
@@ -19,24 +20,24 @@ _PROGRESS = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).Serial
 
 
 class RawWatch:
-    """One watch on a stream of its own. ``receive`` must be called by one task at a time.
+    """One watch on a dedicated stream. Only one task at a time may call ``receive``.
 
     Args:
-        client: Entered and logged in.
-        create: What is watched; its ``start_revision`` moves on with what was received.
+        client: An open, authenticated client.
+        create: The watch request. Its ``start_revision`` advances as responses arrive.
     """
 
     def __init__(self, client: RpcClient, create: rpc.WatchCreateRequest) -> None:
         self._client = client
         self._create = create
         self._call: Call | None = None
-        self._progress_wanted = 0  # asked for before there was a stream
+        self._progress_wanted = 0  # requested before the stream existed
 
     async def receive(self) -> rpc.WatchResponse:
-        """The next answer that has something to tell; waits as long as it takes.
+        """Wait for the next response, skipping successful creation responses.
 
         Raises:
-            RpcError: The server refuses to be watched, for a reason that will not pass.
+            RpcError: The server rejected the watch with a non-retryable error.
         """
         while True:
             try:
@@ -64,14 +65,14 @@ class RawWatch:
                 return answer
 
     def request_progress(self) -> None:
-        """Ask how far the watch has come; the answer has no events."""
+        """Request a progress notification."""
         if self._call is None or self._call.ended:
             self._progress_wanted += 1
         else:
             self._call.send(_PROGRESS)
 
     def close(self) -> None:
-        """Give the stream up."""
+        """Cancel the stream."""
         if self._call is not None:
             self._call.cancel()
             self._call = None

@@ -1,4 +1,4 @@
-"""Running a command line: find the command, read its flags, run it, turn what went wrong into a status."""
+"""Run a command line: find the command, parse its flags, run it, and map errors to exit statuses."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from .output import complain, write
 
 __all__ = ["HELD_SIGNALS", "run_program"]
 
-#: The API whose commands these are; those of API 2 are in ``v2``.
+#: The API version of these commands. The v2 commands are in ``ctl_v2``.
 API_VERSION: Final = "3"
-#: What a command that tidies up after itself takes; held back until it can.
+#: Signals that are blocked until a command with cleanup work has installed its handlers.
 HELD_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def run_program(program: Program, words: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Run a command line; its exit status."""
+    """Run a command line and return its exit status."""
     name = program.root.name
     api = f"{program.prefix}_API"
     version = environment.get(api, "")

@@ -1,4 +1,4 @@
-"""How a command reaches its cluster."""
+"""The connection settings of a command."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["Settings"]
 
 
 class Settings(NamedTuple):
-    """How to reach the cluster. ``login`` is a name and a password; times in seconds, inf for never."""
+    """Connection settings. ``login`` is (name, password). Durations are in seconds; inf means never."""
 
     endpoints: tuple[str, ...]
     command_timeout: float

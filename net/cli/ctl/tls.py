@@ -1,4 +1,4 @@
-"""TLS for a command: contexts from the files of whoever types it."""
+"""Build client TLS contexts from local files."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ class _Disk:
 
 
 class _Machine:
-    """What credentials need of a world: to read files."""
+    """The minimal world that credentials need: a disk to read files from."""
 
     disk = _Disk()
 
 
 def tls_context(tls: ClientTls, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
-    """A context for dialling. Raises ``OSError`` or ``TlsError`` when certificates cannot be read or used."""
+    """Return a client context. Raises ``OSError`` or ``TlsError`` for unusable certificates."""
     return ClientCredentials(_Machine(), tls, protocols=protocols).context()
 
 
@@ -37,11 +37,11 @@ def _is_no_pem(path: str) -> bool:
 
 
 def check_tls(tls: ClientTls) -> None:
-    """Fail at once when certificates cannot be read."""
+    """Raise ``Failure`` if the certificates cannot be loaded."""
     try:
         tls_context(tls)
     except (OSError, TlsError) as error:
         if isinstance(error, TlsError) and tls.ca_file and _is_no_pem(tls.ca_file):
-            # Nobody is trusted then, as in Go, and every handshake fails.
+            # As in Go, this trusts no CA, so every handshake fails later.
             return check_tls(tls._replace(ca_file=""))
         raise Failure(BAD_ARGS, getattr(error, "strerror", None) or str(error)) from None

@@ -1,6 +1,6 @@
-"""``tercet top``: how the members are, in a terminal, again and again.
+"""``tercet top``: a live terminal view of a cluster's members.
 
-It asks what every etcd answers without a login (MemberList and Status), so it shows etcd's clusters, too.
+It only uses MemberList and Status, which need no authentication, so it also works with etcd clusters.
 """
 
 from __future__ import annotations
@@ -29,32 +29,32 @@ from .settings import Settings
 __all__ = ["ClusterStatus", "Watcher", "picture", "top"]
 
 PATIENCE_SECONDS = 1.0
-ONCE_PATIENCE_SECONDS = 5.0  # a script should not take a busy member, or an election, for a loss
+ONCE_PATIENCE_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The cluster at one moment; a member that does not answer has no status."""
+    """One poll of the cluster. Members that did not respond are missing from ``states``."""
 
     members: tuple[rpc.Member, ...]
     states: dict[int, rpc.StatusResponse] = field(default_factory=dict)
-    writes: float | None = None  # revisions a second since the last look
+    writes: float | None = None  # revisions per second since the last poll
     trouble: str = ""
 
     @property
     def leader(self) -> int:
-        """Whom somebody follows; 0: nobody."""
+        """The leader reported by any member, or 0."""
         return next((state.leader for state in self.states.values() if state.leader), 0)
 
     def outlook(self) -> tuple[int, str]:
-        """How many more losses the cluster bears, and that in a sentence."""
+        """Return the number of further failures that the cluster tolerates, and a summary sentence."""
         voters = [one.ID for one in self.members if not one.isLearner]
         alarms = [name for state in self.states.values() for _, name in _alarms(state)]
         return outlook(len(voters), sum(one in self.states for one in voters), bool(self.leader), alarms)
 
 
 class Watcher:
-    """Looks at a cluster; remembers its members, so that one endpoint may go."""
+    """Polls a cluster. It remembers the members, so the original endpoint may fail."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -62,7 +62,7 @@ class Watcher:
         self._last = (0.0, 0)
 
     def look(self) -> ClusterStatus:
-        """Ask everybody at once; who takes longer than the settings allow counts as silent."""
+        """Query all members concurrently. Members that time out count as unreachable."""
         trouble = ""
         known = tuple(url for member in self._members for url in member.clientURLs)
         try:
@@ -95,9 +95,9 @@ class Watcher:
 
 
 def picture(look: ClusterStatus) -> Group:
-    """A look as a person wants it: what the cluster bears, then a row for each member."""
+    """Render the fault tolerance summary and one row per member."""
     if not look.members:
-        return Group(Text(f"Nobody answers: {look.trouble}", "bold red"))
+        return Group(Text(f"Cluster unreachable: {look.trouble}", "bold red"))
     leader = look.leader
     bears, sentence = look.outlook()
     colour = "red" if bears < 0 else "yellow" if not bears and len(look.members) > 1 else "green"
@@ -112,7 +112,7 @@ def picture(look: ClusterStatus) -> Group:
 
 
 def _alarms(state: rpc.StatusResponse) -> list[tuple[int, str]]:
-    """Who has raised which alarm; every member tells all of them."""
+    """Return (member ID, alarm name) pairs. Every member reports all alarms."""
     found = (re.match(r"memberID:(\d+)\s+alarm:(\w+)", error) for error in state.errors)
     return [(int(one[1]), one[2]) for one in found if one]
 
@@ -136,15 +136,15 @@ def _row(
 
 @click.command("top")
 @click.option("--endpoints", default="127.0.0.1:2379", show_default=True, envvar="ETCDCTL_ENDPOINTS",
-              help="Any member will do: it names the others.")  # fmt: skip
-@click.option("--cacert", default="", envvar="ETCDCTL_CACERT", help="Who vouches for the members.")
-@click.option("--cert", default="", envvar="ETCDCTL_CERT", help="Our certificate.")
-@click.option("--key", default="", envvar="ETCDCTL_KEY", help="Its key.")
+              help="Comma-separated endpoints; the other members are discovered.")  # fmt: skip
+@click.option("--cacert", default="", envvar="ETCDCTL_CACERT", help="CA file to verify the members.")
+@click.option("--cert", default="", envvar="ETCDCTL_CERT", help="Client certificate file.")
+@click.option("--key", default="", envvar="ETCDCTL_KEY", help="Client key file.")
 @click.option("--interval", default=1.0, show_default=True, type=click.FloatRange(0.2),
-              help="Seconds between looks.")  # fmt: skip
-@click.option("--once", is_flag=True, help="Look once, print, and end with 1 if writes have stopped.")
+              help="Refresh interval in seconds.")  # fmt: skip
+@click.option("--once", is_flag=True, help="Print once; exit with status 1 if writes are unavailable.")
 def top(endpoints: str, cacert: str, cert: str, key: str, interval: float, once: bool) -> None:
-    """Show who leads, who is behind, and what the cluster still bears. Ctrl-C ends it."""
+    """Monitor the leader, replication lag and fault tolerance. Press Ctrl-C to exit."""
     tls = ClientTls(ca_file=cacert, cert_file=cert, key_file=key) if cacert or cert else None
     patience = ONCE_PATIENCE_SECONDS if once else PATIENCE_SECONDS
     watcher, console = Watcher(Settings(tuple(endpoints.split(",")), patience, tls, None)), Console()

@@ -1,4 +1,4 @@
-"""Help texts: name, usage, commands, description, options, global options, in aligned columns."""
+"""Render help texts in etcdctl's layout."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["help_text", "usage_text"]
 
 
 def help_text(program: Program, path: tuple[Command, ...], help_flag: bool = True) -> str:
-    """The help of the last command in ``path``, which begins with the root; maybe without ``--help``."""
+    """Return the help of the last command in ``path``. ``help_flag`` controls listing ``--help``."""
     command, is_root = path[-1], len(path) == 1
     name = " ".join(one.name for one in path[1:]) or program.root.name
     above = [one.name for one in path[:-1]]
@@ -42,7 +42,7 @@ def help_text(program: Program, path: tuple[Command, ...], help_flag: bool = Tru
 
 
 def usage_text(command: Command) -> str:
-    """The shorter usage that a line of a transaction is answered with when its flags are wrong."""
+    """Return the short usage that is shown for invalid flags in a ``txn`` line."""
     flags = (*command.flags, Flag("help", "bool", False, f"help for {command.name}", "h"))
     rows = [_usage_row(flag) for flag in sorted(flags, key=lambda one: one.name) if not flag.hidden]
     width = max(len(left) for left, _ in rows) + 3

@@ -1,4 +1,4 @@
-"""The command line of etcd's API 2: what ``tercetctl`` is when ``ETCDCTL_API=2``.
+"""The v2 API commands of ``tercetctl``, selected by ``ETCDCTL_API=2``.
 
-``table`` has the commands, ``words`` reads a command line as these commands do, ``client`` asks the cluster.
+``definitions`` lists the commands, ``goflags.stdflag`` parses their flags, and ``client`` sends the requests.
 """

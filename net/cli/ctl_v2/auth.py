@@ -32,14 +32,14 @@ def _client(context: Context) -> Client:
 
 
 def _named(context: Context, what: str) -> tuple[Client, str]:
-    """The cluster and the only argument."""
+    """Return the client and the command's single argument."""
     if len(context.arguments) != 1:
         raise plain(f"Please provide a {what}")
     return _client(context), context.arguments[0]
 
 
 def _ask(client: Client, method: str, path: str, body: Any = None) -> Response:
-    """Raises ``Failure`` with the server's reason."""
+    """Send an auth request. Raises ``Failure`` with the server's error."""
     try:
         answer = client.ask(Request(method, f"/v2/auth/{path}", json=body))
     except ClusterError as problem:
@@ -74,7 +74,7 @@ def list_roles(context: Context) -> None:
 
 
 def add_user(context: Context) -> None:
-    """``user add``: with a password behind a colon, or one that is asked for."""
+    """Run ``user add``. The password follows a colon or is prompted for."""
     client, word = _named(context, "username")
     name, password = credentials(word, "New password: ")
     _ask(client, "PUT", _path("user", name), {"user": name, "password": password, "roles": None})
@@ -82,7 +82,7 @@ def add_user(context: Context) -> None:
 
 
 def get_user(context: Context) -> None:
-    """``user get``: the names of the user's roles."""
+    """Run ``user get``: print the user's roles."""
     client, name = _named(context, "username")
     found = msgspec.json.decode(_ask(client, "GET", _path("user", name)).body)
     roles = (role if isinstance(role, str) else role["role"] for role in found.get("roles") or ())
@@ -138,7 +138,7 @@ def _rights(client: Client, name: str) -> dict[str, Any]:
 
 
 def add_role(context: Context) -> None:
-    """``role add``: one that there is not yet."""
+    """Run ``role add``. It fails if the role exists."""
     client, name = _named(context, "role name")
     try:
         _rights(client, name)
@@ -150,7 +150,7 @@ def add_role(context: Context) -> None:
 
 
 def get_role(context: Context) -> None:
-    """``role get``: the paths that the role may read and write."""
+    """Run ``role get``: print the paths that the role may read and write."""
     client, name = _named(context, "role name")
     rights = _rights(client, name)["kv"]
     write(f"Role: {name}\n")

@@ -1,10 +1,9 @@
-"""``backup``: a copy of an etcd's directory, from which ``--force-new-cluster`` starts.
+"""``backup``: copy an etcd data directory for use with ``--force-new-cluster``.
 
-The log and the newest snapshot are copied while etcd runs. The copy belongs to another cluster, so that what
-starts from it and the old members never take each other for their own. Otherwise it is the same, so keys keep
-their indexes, where etcdctl leaves out entries and counts anew. The keys of API 3 are in the database, which
-etcd alone may read while it runs: ``--with-v3`` waits until it has ended; otherwise the copy gets an empty
-database that says how far the log has been applied.
+The WAL and the latest snapshot can be copied while etcd runs. The copy gets a new cluster ID, so that it
+cannot communicate with the old members. It is otherwise identical, so keys keep their indexes (etcdctl drops
+entries and renumbers). v3 keys are in the database, which a running etcd locks: ``--with-v3`` waits for the
+lock, and without it the copy gets an empty database that records the applied index.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ CHUNK_BYTES: Final = 1 << 20
 
 
 def backup(context: Context) -> None:
-    """``backup``. Nothing is written over: the backup's folders must be new or empty."""
+    """Run ``backup``. Nothing is overwritten: the target directories must be new or empty."""
     source = Path(context.text("data-dir"), "member")
     target = Path(context.text("backup-dir"), "member")
     log = Path(context.text("wal-dir") or source / "wal")
@@ -70,18 +69,18 @@ def backup(context: Context) -> None:
     except UnsupportedFormat as problem:
         raise plain(str(problem)) from None
     except Corruption as problem:
-        raise plain(f"{problem}; if etcd was just writing there, try again") from None
+        raise plain(f"{problem}; if etcd was writing to it, retry") from None
 
 
 def _make(folder: Path) -> None:
-    """A folder, and those above it that are missing, for nobody else."""
+    """Create a directory and its missing parents with mode 0700."""
     if not folder.exists():
         _make(folder.parent)
         folder.mkdir(0o700)
 
 
 def _files(folder: Path, pattern: str) -> list[Path]:
-    """Files by name; raises ``OSError`` without the folder."""
+    """Return the matching files sorted by name. Raises ``OSError`` if the directory is missing."""
     os.stat(folder)
     return sorted(folder.glob(pattern))
 
@@ -97,7 +96,7 @@ def _copy_database(source: Path, target: Path) -> None:
 
 
 def _write_database(path: Path, applied: int) -> None:
-    """An etcd database without keys."""
+    """Write an etcd database without keys."""
     meta = [(b"consistent_index", applied.to_bytes(8, "big"))]
     export = Export([(b"meta", lambda: meta)])
     for _ in export.measure():

@@ -1,8 +1,8 @@
-"""``backup`` of a Tercet member's directory: one from which ``--force-new-cluster`` starts.
+"""``backup`` of a Tercet data directory, for use with ``--force-new-cluster``.
 
-The member may run. LMDB gives others the state of its last commit; what came after it is in the log, which
-is read up to where it ends at that moment, so nothing acknowledged is missing. As for etcd's directories the
-copy belongs to another cluster, and has keys of API 3 only ``--with-v3``.
+The member may be running. LMDB provides a snapshot of the last commit, and later entries are read from the
+WAL up to its current end, so no acknowledged write is missing. As with etcd directories, the copy gets a new
+cluster ID and includes v3 keys only with ``--with-v3``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .errors import plain
 
 __all__ = ["back_up_member"]
 
-_MAP_BYTES: Final = 1 << 40  # as the member's own
+_MAP_BYTES: Final = 1 << 40  # same as the member's map size
 _OF_API_3: Final = (
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
     Command.LEASE_REVOKE, Command.LEASE_CHECKPOINT,
@@ -41,16 +41,16 @@ _OF_API_3: Final = (
 
 
 def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, with_v3: bool) -> None:
-    """Copy a member; the folders exist and are empty.
+    """Copy a member's data. The target directories must exist and be empty.
 
     Args:
-        log: its log.
-        source: its ``member`` folder.
-        target: where the other one is to be.
-        log_copy: where the new log goes.
+        log: The source WAL directory.
+        source: The source ``member`` directory.
+        target: The target ``member`` directory.
+        log_copy: The target WAL directory.
 
     Raises:
-        Failure: what is there cannot be read, or changes too quickly.
+        Failure: The source is unreadable, or its log was truncated during the copy.
     """
     copy = target / "backend"
     try:
@@ -58,13 +58,13 @@ def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, wit
             database.copy(str(copy))
         found = recover(((path.name, path.read_bytes()) for path in sorted(log.glob("*.wal"))), None)
         if found.tail is None:
-            raise plain(f"there is no log in {log}: name its folder with --wal-dir")
+            raise plain(f"there is no WAL in {log}: specify its directory with --wal-dir")
         backend = RealBackend(str(copy), DiskThreads(1))
         try:
             meta = decode_meta(backend.get(META_BUCKET, META_KEY) or b"")
             entries = tuple(entry for entry in found.entries if entry.index > meta.index)
             if entries and entries[0].index > meta.index + 1:
-                raise plain("the member has let go of its log meanwhile: try again")
+                raise plain("the member truncated its log during the backup; retry")
             backend.commit_now(_changes(backend, meta, with_v3=with_v3))
         finally:
             backend.close()
@@ -77,7 +77,7 @@ def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, wit
 
 
 def _changes(backend: RealBackend, meta: Meta, *, with_v3: bool) -> Iterator[Change]:
-    """The log begins where the state ends."""
+    """Yield changes that set the log base to the applied index and drop v3 keys unless ``with_v3``."""
     for bucket in () if with_v3 else (DATA_BUCKET, INDEX_BUCKET, GONE_BUCKET):
         for key, _ in list(backend.scan(bucket)):
             yield bucket, key, None

@@ -1,7 +1,7 @@
-"""Asking a cluster over API 2: one endpoint after the other until one answers.
+"""A v2 API client that tries the endpoints in turn until one responds.
 
-Source: etcd's ``client/v2`` (``client.go``, ``keys.go``): which answers count as a failed endpoint, what may
-be asked only once, and the words for both.
+Source: etcd's ``client/v2`` (``client.go``, ``keys.go``), which defines the responses that count as endpoint
+failures, the requests that must not be retried, and the error messages.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ __all__ = [
 
 FORM: Final = "application/x-www-form-urlencoded"
 JSON: Final = "application/json"
-#: What Go leaves as it is in a path, beside letters, digits and ``-_.~``.
+#: Characters that Go does not escape in a path, besides letters, digits and ``-_.~``.
 PATH_SAFE: Final = "/$&+,:;=@"
 REDIRECTS_MAX: Final = 10
-#: What OpenSSL calls certificates that nobody who is trusted has signed.
+#: OpenSSL verification codes for a certificate signed by an untrusted CA.
 _UNKNOWN_AUTHORITY: Final = (18, 19, 20, 21)
 
 
 class ClusterError(Exception):
-    """No endpoint gave an answer. ``report`` is the text with its details, as commands for keys print it."""
+    """All endpoints failed. ``report`` is the detailed message that the key commands print."""
 
     def __init__(self, text: str, detail: str = "") -> None:
         super().__init__(text)
@@ -53,7 +53,7 @@ class ClusterError(Exception):
 
 
 class Unreachable(ClusterError):
-    """... because there was no connection to any of them."""
+    """No endpoint accepted a connection."""
 
 
 class NoEndpoints(ClusterError):
@@ -61,7 +61,7 @@ class NoEndpoints(ClusterError):
 
 
 class Response(NamedTuple):
-    """One answer, whole."""
+    """A complete HTTP response."""
 
     status: int
     at: int  # the cluster's index: X-Etcd-Index
@@ -69,15 +69,15 @@ class Response(NamedTuple):
 
 
 class Request(NamedTuple):
-    """One request; ``query`` and ``form`` are put in the order of their names."""
+    """An HTTP request. ``query`` and ``form`` are encoded in sorted order."""
 
     method: str
     path: str  # escaped
     query: Mapping[str, str] = {}
     form: Mapping[str, str] | None = None
     json: Any = None
-    waits: bool = False  # for an event, however long
-    once: bool = False  # what may have been done must not be asked for again
+    waits: bool = False  # long poll without a timeout
+    once: bool = False  # not idempotent, so never retried
 
     @property
     def target(self) -> str:
@@ -94,7 +94,7 @@ class Request(NamedTuple):
 
 
 def key_path(key: str) -> str:
-    """The path of a key or directory, tidied as Go does it: no empty parts, no dots; a last slash stays."""
+    """Return a key's URL path, cleaned as in Go: no empty or dot segments; a trailing slash stays."""
     parts: list[str] = []
     for part in key.split("/"):
         if part == "..":
@@ -106,7 +106,7 @@ def key_path(key: str) -> str:
 
 
 class Client:
-    """The members of a cluster at ``endpoints``, in an order of chance. Times in seconds."""
+    """A client for the members at ``endpoints``, tried in random order. Durations are in seconds."""
 
     def __init__(
         self,
@@ -127,10 +127,10 @@ class Client:
         self._debug = debug
 
     def sync(self) -> None:
-        """Go on with the client URLs that the members publish.
+        """Replace the endpoints with the client URLs that the members publish.
 
         Raises:
-            ClusterError: Nobody answered, or they publish none; the endpoints stay as they were.
+            ClusterError: No endpoint responded, or no URLs are published. The endpoints are unchanged.
         """
         answer = self.ask(Request("GET", "/v2/members"))
         if answer.status != 200:
@@ -145,10 +145,10 @@ class Client:
             self.endpoints = found
 
     def ask(self, request: Request) -> Response:
-        """The first answer that is none of a broken server.
+        """Return the first response that is not a server error.
 
         Raises:
-            ClusterError: There was none. A change may have been made all the same.
+            ClusterError: All endpoints failed. A write may still have taken effect.
         """
         end = time.monotonic() + self._total_seconds
         problems: list[str] = []
@@ -164,7 +164,7 @@ class Client:
                 unreachable &= isinstance(problem, OSError) and "protocol scheme" not in problems[-1]
             else:
                 if answer.status < 500:
-                    self.endpoints.remove(endpoint)  # it is asked first from now on
+                    self.endpoints.remove(endpoint)  # prefer it from now on
                     self.endpoints.insert(0, endpoint)
                     return answer
                 problems.append(_server_problem(answer.status, endpoint))
@@ -177,7 +177,7 @@ class Client:
         raise (Unreachable if unreachable else ClusterError)(text, detail)
 
     def get(self, url: str, seconds: float) -> Response:
-        """Any page of a member. Raises ``OSError`` or ``HTTPException``."""
+        """Fetch a URL. Raises ``OSError`` or ``HTTPException``."""
         parts = urlsplit(url)
         return self._fetch(parts, "GET", parts.path, None, {}, seconds)
 
@@ -239,7 +239,7 @@ class Client:
 
 
 def reason(problem: Exception, endpoint: str) -> str:
-    """Why there was no answer, as Go words it."""
+    """Describe a connection error as Go does."""
     if isinstance(problem, ConnectionRefusedError):
         return f"dial tcp {urlsplit(endpoint).netloc}: connect: connection refused"
     if isinstance(problem, socket.gaierror):
@@ -258,7 +258,7 @@ def _server_problem(status: int, endpoint: str) -> str:
 
 
 def _checked(endpoint: str) -> str:
-    """An endpoint with a scheme. Raises ``Failure`` when it is no URL."""
+    """Return the endpoint with a scheme. Raises ``Failure`` if it is not a valid URL."""
     scheme, colon, _ = endpoint.partition(":")
     if colon and "/" not in scheme and not scheme[:1].isalpha():
         raise plain(f"parse {quoted(endpoint)}: first path segment in URL cannot contain colon")

@@ -1,4 +1,4 @@
-"""What a command of API 2 knows while it runs: its flags and arguments, and the cluster that it asks."""
+"""The execution context of a v2 command: flags, arguments and client."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ ENDPOINTS: Final = "http://127.0.0.1:2379,http://127.0.0.1:4001"
 
 
 def credentials(word: str, prompt: str) -> tuple[str, str]:
-    """A name and a password from ``NAME:PASSWORD``; the password is asked for when there is none."""
+    """Split ``NAME:PASSWORD``, prompting for the password if it is missing."""
     name, colon, password = word.partition(":")
     return name, password if colon else ask_password(prompt)
 
 
 class Context:
-    """One run of one command. ``api`` connects when it is first asked for."""
+    """The state of one command invocation."""
 
     def __init__(
         self, command: Command, general: Parsed, own: Parsed, environment: Mapping[str, str]
@@ -57,7 +57,7 @@ class Context:
 
     @property
     def output(self) -> str:
-        """The output format, known or not."""
+        """The value of ``--output``, not validated."""
         return cast("str", self._general["output"])
 
     @property
@@ -65,13 +65,13 @@ class Context:
         return cast("bool", self._general["debug"])
 
     def key(self) -> str:
-        """The first argument. Raises ``Failure`` when there is none."""
+        """Return the first argument. Raises ``Failure`` if there is none."""
         if not self.arguments:
             raise error("key required")
         return self.arguments[0]
 
     def value(self) -> str:
-        """The second argument, or else standard input. Raises ``Failure`` when both are missing."""
+        """Return the second argument, or else stdin. Raises ``Failure`` if both are missing."""
         if len(self.arguments) > 1:
             return self.arguments[1]
         found = sys.stdin.buffer.read().decode("utf-8", "surrogateescape") if sys.stdin else ""
@@ -80,10 +80,10 @@ class Context:
         return found
 
     def client(self, sync: bool = True) -> Client:
-        """The cluster: at the endpoints that its members publish, unless ``--no-sync`` or ``sync`` forbid it.
+        """Return a client. It syncs its endpoints unless ``--no-sync`` is set or ``sync`` is false.
 
         Raises:
-            Failure: An endpoint or a certificate cannot be used, or nobody answers.
+            Failure: An endpoint or a certificate is invalid, or the cluster is unreachable.
         """
         from .client import Client, ClusterError, NoEndpoints, Unreachable
 
@@ -108,13 +108,13 @@ class Context:
             except Unreachable as problem:
                 raise error(problem.report, BAD_CONNECTION) from None
             except ClusterError:
-                pass  # the endpoints that were given will do, or else say why not
+                pass  # keep the given endpoints; the request will report any error
             self._debug(f"got endpoints({','.join(client.endpoints)}) after sync")
         self.tell_endpoints(client)
         return client
 
     def tell_endpoints(self, client: Client) -> None:
-        """With ``--debug``: who will be asked."""
+        """Print the endpoints if ``--debug`` is set."""
         self._debug(f"Cluster-Endpoints: {', '.join(client.endpoints)}")
 
     def _debug(self, text: str) -> None:
@@ -122,7 +122,7 @@ class Context:
             complain(f"{text}\n")
 
     def _setting(self, flag: str) -> str:
-        """A global flag, or else its variable."""
+        """Return a global flag's value, falling back to its environment variable."""
         variable = f"{API_2.prefix}_{flag.upper().replace('-', '_')}"
         return cast("str", self._general[flag]) or self.environment.get(variable, "")
 

@@ -1,4 +1,4 @@
-"""The commands and flags of etcdctl 3.4 with API 2, in the order of its help texts."""
+"""Definitions of the v2 commands and flags of etcdctl 3.4, in help text order."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""How a command of API 2 fails. Here a failure's text is all that is printed, ``Error:`` included.
+"""Failures of v2 commands. The message is printed verbatim and includes any ``Error:`` prefix.
 
-Statuses: 1 wrong arguments, or the server refused a change of users, roles or members; 2 no connection;
-3 no such command; 4 the server said no; 5 not every member is healthy.
+Statuses: 1 invalid arguments or a rejected user, role or member change; 2 connection failure; 3 unknown
+command; 4 server error; 5 some member is unhealthy.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ UNHEALTHY: Final = 5
 
 
 def plain(text: str) -> Failure:
-    """A failure that is told without a word before it, as those of users, roles and members."""
+    """Return a failure without a prefix, as the user, role and member commands print it."""
     return Failure(BAD_ARGS, text)
 
 
 def error(text: str, status: int = BAD_ARGS) -> Failure:
-    """A failure as commands for keys tell it."""
+    """Return a failure with the ``Error:`` prefix, as the key commands print it."""
     return Failure(status, f"Error:  {text}")

@@ -29,7 +29,7 @@ def _ask(client: Client, request: Request) -> Event:
 
 
 def _form(context: Context, value: str | None = None) -> dict[str, str]:
-    """What a write says: its value, and its time to live when there is one."""
+    """Return the form fields of a write: the value and the TTL, if set."""
     form = {} if value is None else {"value": value}
     seconds = context.number("ttl")
     return form | ({"ttl": str(seconds)} if seconds > 0 else {})
@@ -43,7 +43,7 @@ def _put(context: Context, query: Mapping[str, str], method: str = "PUT") -> Non
 
 
 def set_value(context: Context) -> None:
-    """``set``: whatever there was, or only over a certain value or index."""
+    """Run ``set``, optionally conditional on the previous value or index."""
     value, index = context.text("swap-with-value"), context.number("swap-with-index")
     _put(context, _conditions(value, index))
 
@@ -53,7 +53,7 @@ def _conditions(value: str, index: int) -> dict[str, str]:
 
 
 def mk(context: Context) -> None:
-    """``mk``: a new key, or one with the next name in a directory."""
+    """Run ``mk``: create a key, or an in-order key in a directory."""
     if context.yes("in-order"):
         _put(context, {}, "POST")
     else:
@@ -61,7 +61,7 @@ def mk(context: Context) -> None:
 
 
 def update(context: Context) -> None:
-    """``update``: a key that there is."""
+    """Run ``update``: change an existing key."""
     _put(context, _OLD)
 
 
@@ -74,17 +74,17 @@ def _put_directory(context: Context, query: Mapping[str, str]) -> None:
 
 
 def mkdir(context: Context) -> None:
-    """``mkdir``: a new directory."""
+    """Run ``mkdir``: create a directory."""
     _put_directory(context, _NEW)
 
 
 def setdir(context: Context) -> None:
-    """``setdir``: a directory in the place of nothing or of a key."""
+    """Run ``setdir``: create a directory, replacing a key of the same name."""
     _put_directory(context, {})
 
 
 def updatedir(context: Context) -> None:
-    """``updatedir``: another time to live for a directory."""
+    """Run ``updatedir``: change a directory's TTL."""
     _put_directory(context, _OLD)
 
 
@@ -96,13 +96,13 @@ def _delete(context: Context, query: Mapping[str, str]) -> None:
 
 
 def rm(context: Context) -> None:
-    """``rm``: a key, an empty directory, or one with all in it."""
+    """Run ``rm``: delete a key or a directory, optionally recursively."""
     flags = {name: "true" for name in ("dir", "recursive") if context.yes(name)}
     _delete(context, flags | _conditions(context.text("with-value"), context.number("with-index")))
 
 
 def rmdir(context: Context) -> None:
-    """``rmdir``: an empty directory."""
+    """Run ``rmdir``: delete an empty directory."""
     _delete(context, _DIRECTORY)
 
 
@@ -113,7 +113,7 @@ def _read(client: Client, context: Context, key: str, recursive: bool = False) -
 
 
 def get(context: Context) -> None:
-    """``get``: the value of a key."""
+    """Run ``get``: print a key's value."""
     client = context.client()
     event = _read(client, context, context.key())
     if event.node.dir:
@@ -122,7 +122,7 @@ def get(context: Context) -> None:
 
 
 def ls(context: Context) -> None:
-    """``ls``: names in a directory, or the key's own."""
+    """Run ``ls``: list a directory, or print the name of a key."""
     client = context.client()
     key = context.arguments[0] if context.arguments else "/"
     event = _read(client, context, key, context.yes("recursive"))

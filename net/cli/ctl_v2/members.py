@@ -16,9 +16,9 @@ from .errors import REFUSED, UNHEALTHY, error, plain
 
 __all__ = ["add", "cluster_health", "list_members", "remove", "update"]
 
-#: How long ``cluster-health`` waits for one member.
+#: Timeout of ``cluster-health`` per member.
 HEALTH_SECONDS: Final = 30.0
-#: How long ``cluster-health --forever`` rests.
+#: Interval of ``cluster-health --forever``.
 PAUSE_SECONDS: Final = 10.0
 GUIDE: Final = (
     "https://github.com/etcd-io/etcd/blob/master/Documentation/runtime-configuration.md#remove-a-member"
@@ -26,7 +26,7 @@ GUIDE: Final = (
 
 
 class Member(msgspec.Struct):
-    """A member as ``/v2/members`` has it."""
+    """A member in a ``/v2/members`` response."""
 
     id: str
     name: str
@@ -47,7 +47,7 @@ class _Health(msgspec.Struct):
 
 
 def _ask(client: Client, request: Request, *expected: int) -> Response:
-    """Raises ``ClusterError``, or ``Failure`` with the server's reason."""
+    """Send a request. Raises ``ClusterError``, or ``Failure`` with the server's error."""
     answer = client.ask(request)
     if answer.status in expected:
         return answer
@@ -83,7 +83,7 @@ def list_members(context: Context) -> None:
 
 
 def add(context: Context) -> None:
-    """``member add``: and say with which settings the new member starts."""
+    """Run ``member add`` and print the settings for starting the new member."""
     if len(context.arguments) != 2:
         raise plain("Provide a name and a single member peerURL")
     name, url = context.arguments
@@ -109,7 +109,7 @@ def add(context: Context) -> None:
 
 
 def remove(context: Context) -> None:
-    """``member remove``: a member that there is, by its id."""
+    """Run ``member remove``: remove an existing member by ID."""
     if len(context.arguments) != 1:
         raise plain("Provide a single member ID")
     (wanted,) = context.arguments
@@ -135,7 +135,7 @@ def remove(context: Context) -> None:
 
 
 def update(context: Context) -> None:
-    """``member update``: other peer URLs."""
+    """Run ``member update``: change the peer URLs."""
     if len(context.arguments) != 2:
         raise plain(
             "Provide an ID and a list of comma separated peerURL"
@@ -152,7 +152,7 @@ def update(context: Context) -> None:
 
 
 def cluster_health(context: Context) -> int:
-    """``cluster-health``: ask every member how it is; the exit status says whether all are well."""
+    """Run ``cluster-health``. The exit status is 0 only if all members are healthy."""
     client = context.client(sync=False)
     try:
         members = _members(client)
@@ -172,7 +172,7 @@ def cluster_health(context: Context) -> int:
 
 
 def _is_healthy(client: Client, member: Member) -> bool:
-    """Ask a member at the first of its URLs that answers, and tell what it says."""
+    """Check a member's health at the first URL that responds, and print the result."""
     if not member.client_urls:
         write(f"member {member.id} is unreachable: no available published client urls\n")
         return False

@@ -1,4 +1,4 @@
-"""Answers of ``/v2/keys`` as values, and how commands print them."""
+"""Decode and print ``/v2/keys`` responses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["Event", "Node", "event_of", "show_event"]
 
 
 class Node(msgspec.Struct, omit_defaults=True):
-    """A key or directory, in the order in which etcdctl prints it."""
+    """A key or directory, with fields in etcdctl's output order."""
 
     key: str = ""
     dir: bool = False
@@ -28,7 +28,7 @@ class Node(msgspec.Struct, omit_defaults=True):
     ttl: int = 0
 
     def shown(self) -> dict[str, Any]:
-        """As JSON has it: what says nothing is left out only where etcdctl does."""
+        """Return the JSON form, omitting the same empty fields as etcdctl."""
         return {
             "key": self.key,
             **({"dir": True} if self.dir else {}),
@@ -42,7 +42,7 @@ class Node(msgspec.Struct, omit_defaults=True):
 
 
 class Event(msgspec.Struct):
-    """What was done or read. ``index`` is the cluster's when it answered."""
+    """The result of an operation. ``index`` is the cluster's index at the time of the response."""
 
     action: str
     node: Node
@@ -58,7 +58,7 @@ class _Refusal(msgspec.Struct):
 
 
 def event_of(answer: Response) -> Event:
-    """Read an answer. Raises ``Failure`` with the reason when it is a refusal, or none of etcd's."""
+    """Decode a response. Raises ``Failure`` if it is an error or not valid etcd JSON."""
     try:
         if answer.status in (200, 201):
             event = msgspec.json.decode(answer.body, type=Event)

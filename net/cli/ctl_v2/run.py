@@ -1,4 +1,4 @@
-"""Running a command line of API 2: find the command, read its flags, run it."""
+"""Run a v2 command line: find the command, parse its flags and run it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["run_api_2"]
 
 
 def run_api_2(words: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Run a command line; its exit status."""
+    """Run a command line and return its exit status."""
     path: tuple[Command, ...] = (API_2.root,)
     try:
         parsed = parse_words({**by_name(API_2.flags), **by_name((VERSION,))}, words, mixed=False)

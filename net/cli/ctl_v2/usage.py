@@ -1,4 +1,4 @@
-"""Help texts as the command line of API 2 has them: sections, and names padded to one width."""
+"""Render help texts in the layout of the v2 etcdctl."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ VERSION = bool_flag("version", "print the version", short="v")
 
 
 def version_text(program: Program) -> str:
-    """What ``--version`` prints."""
+    """Return the ``--version`` output."""
     return f"{program.root.name} version: {program.version}\nAPI version: {program.api_version}\n"
 
 
 def help_text(program: Program, path: Sequence[Command]) -> str:
-    """The help of the last command in ``path``, which begins with the root."""
+    """Return the help of the last command in ``path``, which starts at the root."""
     name = " ".join(command.name for command in path)
     command = path[-1]
     if len(path) == 1:
@@ -58,7 +58,7 @@ def _options(flags: Iterable[Flag]) -> str:
 
 
 def _row(flag: Flag) -> tuple[str, str]:
-    """A flag's names and text. The first word in backquotes stands for the value."""
+    """Return a flag's names and description. The first backquoted word is the value placeholder."""
     text, value = flag.text, "" if flag.kind == "bool" else " value"
     if "`" in text:
         before, word, after = text.split("`", 2)

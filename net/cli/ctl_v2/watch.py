@@ -19,7 +19,7 @@ __all__ = ["exec_watch", "watch"]
 
 
 def _events(context: Context, key: str) -> Iterator[Event]:
-    """A key's changes, one after the other, none left out; directories' own are not told."""
+    """Yield every change of a key in order."""
     client = context.client()
     after = context.number("after-index")
     index = after + 1 if after else 0
@@ -30,14 +30,14 @@ def _events(context: Context, key: str) -> Iterator[Event]:
         except ClusterError as problem:
             raise error(problem.report, REFUSED) from None
         if answer.status == 200 and not answer.body:
-            continue  # the member ended the wait
+            continue  # the server closed the long poll
         event = event_of(answer)
         index = event.node.modified_index + 1
         yield event
 
 
 def watch(context: Context) -> None:
-    """``watch``: the next change, or with ``--forever`` all from now on. An interrupt is a good end."""
+    """Run ``watch``: print the next change, or all with ``--forever``. SIGINT exits with status 0."""
     signal.signal(signal.SIGINT, _leave)
     for event in _events(context, context.key()):
         if event.node.dir:
@@ -54,7 +54,7 @@ def _leave(*_: object) -> None:
 
 
 def exec_watch(context: Context) -> None:
-    """``exec-watch``: run a command for each change, without waiting for the one before."""
+    """Run ``exec-watch``: start a command for each change, without waiting for earlier ones."""
     signal.signal(signal.SIGINT, _leave)
     if len(context.arguments) < 2:
         raise error("key and command to exec required")

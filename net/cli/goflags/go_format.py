@@ -1,6 +1,7 @@
-"""How Go prints and reads numbers, durations, quoted texts and sizes; users' scripts compare the output.
+"""Parse and format numbers, durations, quoted strings and sizes exactly as Go does.
 
-Each function covers what the command lines need of Go's ``strconv``, ``time`` and ``fmt``.
+Users' scripts depend on the output. Only the parts of ``strconv``, ``time`` and ``fmt`` that the command-line
+tools need are covered.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ def _digits(word: str, base: int, function: str) -> int:
 
 
 def parse_int(word: str, base: int = 10) -> int:
-    """A signed 64-bit number. ``ValueError`` has Go's text; base 0 takes 0x, 0o, 0b and 1_000, too."""
+    """Parse a signed 64-bit integer. Raises ``ValueError`` with Go's message.
+
+    Base 0 also accepts the prefixes 0x, 0o and 0b, and underscores as in 1_000.
+    """
     sign = -1 if word.startswith("-") else 1
     body = word[1:] if word[:1] in ("-", "+") else word
     chosen, body = _base(body) if base == 0 else (base, body)
@@ -57,7 +61,7 @@ def parse_int(word: str, base: int = 10) -> int:
 
 
 def parse_uint(word: str, base: int = 10) -> int:
-    """An unsigned 64-bit number; as ``parse_int``."""
+    """Parse an unsigned 64-bit integer; see ``parse_int``."""
     chosen, body = _base(word) if base == 0 else (base, word)
     try:
         value = _digits(body, chosen, "ParseUint")
@@ -69,7 +73,7 @@ def parse_uint(word: str, base: int = 10) -> int:
 
 
 def _base(word: str) -> tuple[int, str]:
-    """The base that a number's spelling tells, and its digits without the underscores between them."""
+    """Return the base implied by a number's prefix, and its digits without underscores."""
     base, digits = 10, word
     for prefix, named in (("0x", 16), ("0b", 2), ("0o", 8)):
         if word.lower().startswith(prefix):
@@ -81,11 +85,11 @@ def _base(word: str) -> tuple[int, str]:
     if "_" not in digits:
         return base, digits
     parts = (digits if base == 10 else "0" + digits).split("_")
-    return base, "".join(parts) if all(parts) else digits  # which is no number
+    return base, "".join(parts) if all(parts) else digits  # misplaced underscores fail later
 
 
 def parse_bool(word: str) -> bool:
-    """Go's spellings of true and false."""
+    """Parse a boolean like Go's ``strconv.ParseBool``."""
     if word in _TRUE:
         return True
     if word in _FALSE:
@@ -94,7 +98,7 @@ def parse_bool(word: str) -> bool:
 
 
 def parse_duration(word: str) -> float:
-    """Seconds from Go's duration, such as ``1m30s`` or ``-1.5h``; a bare number only when it is 0."""
+    """Parse a Go duration such as ``1m30s`` or ``-1.5h`` into seconds. Only 0 may omit the unit."""
     body = word[1:] if word[:1] in ("-", "+") else word
     if body == "0":
         return 0.0
@@ -117,7 +121,7 @@ def parse_duration(word: str) -> float:
 
 
 def duration_text(seconds: float) -> str:
-    """Go's text for a duration: ``1.5s``, ``2m0s``, ``315.2µs``."""
+    """Format a duration as Go does: ``1.5s``, ``2m0s``, ``315.2µs``."""
     nanoseconds = round(abs(seconds) * 1e9)
     sign = "-" if seconds < 0 and nanoseconds else ""
     if nanoseconds == 0:
@@ -148,7 +152,7 @@ _ESCAPES: Final = {
 
 
 def quoted(value: str | bytes) -> str:
-    """Go's ``%q``: printable characters as they are, invalid UTF-8 byte by byte as ``\\xnn``."""
+    """Quote like Go's ``%q``. Invalid UTF-8 is escaped byte by byte."""
     data = value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value
     parts = ['"']
     for letter in data.decode("utf-8", "surrogateescape"):
@@ -169,7 +173,7 @@ def quoted(value: str | bytes) -> str:
 
 
 def size_text(size: int) -> str:
-    """A size in bytes with decimal units: ``20 kB``, ``1.5 MB``."""
+    """Format a byte count with decimal units: ``20 kB``, ``1.5 MB``."""
     if size < 10:
         return f"{size} B"
     exponent, power = 0, 1

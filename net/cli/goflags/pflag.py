@@ -1,7 +1,7 @@
-"""Flags as Go programs with POSIX flags take them: ``--name=v``, ``--name v``, ``-n v``, ``-nv``, ``-abc``.
+"""Parse POSIX-style flags like Go's pflag: ``--name=v``, ``--name v``, ``-n v``, ``-nv``, ``-abc``.
 
-Flags and arguments may be mixed until ``--``. A flag of kind ``bool`` needs no value. Errors are
-``FlagError`` with the text that such programs print.
+Flags and positional arguments may be mixed until ``--``. A ``bool`` flag needs no value. Errors raise
+``FlagError`` with pflag's message.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ Value: TypeAlias = bool | str | int | float | tuple[str, ...]
 
 
 class FlagError(ValueError):
-    """A flag that does not exist, or a value that it does not take."""
+    """A flag is unknown or has an invalid value."""
 
 
 class Flag(NamedTuple):
-    """One flag. ``kind``: bool, string, int, uint, duration (seconds) or strings; hidden ones are newer
-    than the help text that users know."""
+    """A flag definition. ``kind`` is bool, string, int, uint, duration (seconds) or strings.
+
+    Hidden flags are newer than the etcd version whose help text is reproduced.
+    """
 
     name: str
     kind: str
@@ -43,23 +45,23 @@ class Flag(NamedTuple):
 
 
 def bool_flag(name: str, text: str, default: bool = False, short: str = "", hidden: bool = False) -> Flag:
-    """A flag that is true when it is named."""
+    """Define a boolean flag."""
     return Flag(name, "bool", default, text, short, hidden)
 
 
 def text_flag(name: str, text: str, default: str = "", short: str = "", hidden: bool = False) -> Flag:
-    """A flag with a text."""
+    """Define a string flag."""
     return Flag(name, "string", default, text, short, hidden)
 
 
-#: What every command has.
+#: Accepted by every command.
 HELP: Final = bool_flag("help", "", short="h")
 
 
 class Parsed:
-    """What a command line said: the values that were given, and the arguments between them.
+    """A parsed command line: the explicitly set flags and the positional arguments.
 
-    ``dash`` is where ``--`` stood among the arguments, -1 when there was none. ``help``: it was asked for.
+    ``dash`` is the position of ``--`` among the arguments, or -1. ``help`` is true if help was requested.
     """
 
     __slots__ = ("arguments", "dash", "given", "help")
@@ -72,7 +74,7 @@ class Parsed:
 
 
 def flag_value(flag: Flag, word: str) -> Value:
-    """Read a value. Raises ``ValueError`` with Go's text."""
+    """Parse a flag's value. Raises ``ValueError`` with Go's message."""
     if flag.kind == "bool":
         return parse_bool(word)
     if flag.kind == "int":
@@ -87,7 +89,7 @@ def flag_value(flag: Flag, word: str) -> Value:
 
 
 def default_text(flag: Flag) -> str:
-    """The default as help texts show it, with its equals sign."""
+    """Format a flag's default for help text, including the equals sign."""
     value = flag.default
     if isinstance(value, bool):
         return f"[={'true' if value else 'false'}]"
@@ -99,14 +101,14 @@ def default_text(flag: Flag) -> str:
 
 
 def parse_flags(flags: Mapping[str, Flag], words: Sequence[str]) -> Parsed:
-    """Take a command's words apart.
+    """Parse a command's flags and arguments.
 
     Args:
         flags: The command's own and inherited flags, by name.
-        words: Everything behind the command's name.
+        words: The arguments after the command name.
 
     Raises:
-        FlagError: See above.
+        FlagError: A flag is unknown or has an invalid value.
     """
     flags = {HELP.name: HELP, **flags}
     shorts = {flag.short: flag for flag in flags.values() if flag.short}

@@ -1,7 +1,7 @@
-"""Flags as the commands of API 2 take them: ``-name`` and ``--name`` are the same, letters do not join.
+"""Parse flags like the v2 etcdctl: ``-name`` equals ``--name``, and short flags cannot be combined.
 
-Flags may stand before or behind a command's arguments, which keep their order. A word that begins with a
-dash, stands behind an argument and is no flag of the command is an argument: ``set /temperature -5`` works.
+Flags may precede or follow the positional arguments, which keep their order. After the first positional
+argument, an unknown flag is treated as positional, so ``set /temperature -5`` works.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ __all__ = ["by_name", "parse_words"]
 
 
 def by_name(flags: Sequence[Flag]) -> dict[str, Flag]:
-    """Flags by every name that they have."""
+    """Index flags by their long and short names."""
     return {name: flag for flag in flags for name in (flag.name, flag.short) if name}
 
 
 def parse_words(flags: Mapping[str, Flag], words: Sequence[str], mixed: bool = True) -> Parsed:
-    """Take a command line apart.
+    """Parse a command's flags and arguments.
 
     Args:
-        flags: From ``by_name``.
-        words: The words behind the command's name.
-        mixed: Whether flags may follow arguments; otherwise the first argument ends them.
+        flags: The result of ``by_name``.
+        words: The arguments after the command name.
+        mixed: Whether flags may follow positional arguments; otherwise the first one ends the flags.
 
     Raises:
-        FlagError: A flag that does not exist, or a value that it does not take.
+        FlagError: A flag is unknown or has an invalid value.
     """
     parsed = Parsed({}, [])
     rest = list(words)

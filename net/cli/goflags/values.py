@@ -1,4 +1,4 @@
-"""Reading the text of one flag as etcd's Go program reads it, with Go's reasons for refusing it."""
+"""Parse server flag values as etcd does, with Go's error messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["FlagError", "Value", "check_url", "parse_bool", "parse_duration", "r
 
 
 class FlagError(ValueError):
-    """The configuration cannot be used; exit status 1."""
+    """The configuration is invalid. The process exits with status 1."""
 
 
 Value: TypeAlias = str | bool | int | float | tuple[str, ...]
@@ -24,7 +24,7 @@ _FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
 
 
 def parse_duration(text: str) -> float:
-    """Seconds of a Go duration such as ``1h30m`` or ``100ms``. ``ValueError`` when it is none."""
+    """Parse a Go duration such as ``1h30m`` or ``100ms`` into seconds. Raises ``ValueError``."""
     if text in ("0", "+0", "-0"):
         return 0.0
     body = text[1:] if text[:1] in ("+", "-") else text
@@ -56,7 +56,7 @@ def _parse_uint(text: str) -> int:
 
 
 def parse_bool(text: str) -> bool:
-    """What Go takes for a boolean. ``ValueError`` when it is none."""
+    """Parse a boolean as Go does. Raises ``ValueError``."""
     if text in _TRUE:
         return True
     if text in _FALSE:
@@ -65,7 +65,7 @@ def parse_bool(text: str) -> bool:
 
 
 def _parse_urls(text: str) -> tuple[str, ...]:
-    """Sorted and without repetitions, as etcd keeps them; "" gives none."""
+    """Parse a comma-separated URL list, sorted and deduplicated as in etcd."""
     if not text:
         return ()
     found = {check_url(part.strip()) for part in text.split(",")}
@@ -73,7 +73,7 @@ def _parse_urls(text: str) -> tuple[str, ...]:
 
 
 def check_url(url: str) -> str:
-    """The URL itself when etcd would take it as a listen or advertise URL; ``ValueError`` otherwise."""
+    """Return the URL if etcd accepts it as a listen or advertise URL. Raises ``ValueError`` otherwise."""
     try:
         parts = urlsplit(url)
     except ValueError as problem:
@@ -105,7 +105,7 @@ _PARSERS: Final[Mapping[Kind, Callable[[str], Value]]] = {
 
 
 def read_value(flag: Flag, text: str) -> Value:
-    """One value; ``ValueError`` with etcd's reason."""
+    """Parse one flag value. Raises ``ValueError`` with etcd's message."""
     value = _PARSERS[flag.kind](text)
     if flag.kind is Kind.CHOICE and value not in flag.choices:
         raise ValueError("invalid value")

@@ -1,1 +1,1 @@
-"""The flags, variables and file of etcd, made into one ``MemberConfig``."""
+"""Parse etcd's flags, environment variables and configuration file into a ``MemberConfig``."""

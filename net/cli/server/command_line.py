@@ -1,8 +1,8 @@
-"""A member's command line: etcd's flags, ``ETCD_*`` variables and ``--config-file``, with etcd's rules.
+"""Parse a member's command line: etcd's flags, ``ETCD_*`` variables and ``--config-file``.
 
-Precedence as in etcd: with a configuration file everything else is ignored; otherwise a flag or its
-variable, but not both (etcd refuses to guess which was meant). Errors keep etcd's words, because start-up
-scripts and tests look for them. What each flag means is data in ``flag_table``.
+Precedence follows etcd: a configuration file overrides everything else, and setting both a flag and its
+variable is an error. Errors keep etcd's wording because startup scripts and tests match on it. The flags are
+defined in ``flag_table``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .resolve import resolve
 
 __all__ = ["FlagError", "Startup", "UsageError", "help_text", "parse", "usage_text"]
 
-#: Keys of the file's two sections -> the flag of the client port, the flag of the peer port.
+#: Maps a key of the file's two TLS sections to its (client flag, peer flag).
 _SECTION_KEYS: Final[Mapping[str, tuple[str, str]]] = {
     "allowed-cn": ("client-cert-allowed-cn", "peer-cert-allowed-cn"),
     "allowed-hostname": ("client-cert-allowed-hostname", "peer-cert-allowed-hostname"),
@@ -41,37 +41,35 @@ _SECTION_KEYS: Final[Mapping[str, tuple[str, str]]] = {
         )
     },
 }
-#: Flags whose values add up when they are given several times; of the others the last one counts.
+#: Flags whose values accumulate when repeated. For all other flags the last value wins.
 _REPEATED: Final = ("machine",)
 
 
 class UsageError(FlagError):
-    """The command line itself is wrong: usage is shown, exit status 2."""
+    """The command line is malformed. The caller prints the usage and exits with status 2."""
 
 
 @dataclass(frozen=True, slots=True)
 class Startup:
-    """What the command line asks for: to run ``config``, or only to show the ``version`` or the ``help``."""
+    """The parsed command line: run ``config``, or only print the version or the help."""
 
     show: str = ""  # "", "version" or "help"
     config: MemberConfig = field(default_factory=MemberConfig)
     warnings: tuple[str, ...] = ()
-    machines: tuple[
-        str, ...
-    ] = ()  # where users' own state machines are: ``net.startup.state_machine_loader``
+    machines: tuple[str, ...] = ()  # user state machines; see ``net.startup.state_machine_loader``
 
 
 def parse(arguments: Sequence[str], environment: Mapping[str, str], default_host: str = "") -> Startup:
-    """Resolve a member's command line.
+    """Parse and validate a member's command line.
 
     Args:
-        arguments: without the program's name.
-        environment: only ``ETCD_*`` names are looked at.
-        default_host: by which others reach this machine; "": nobody knows.
+        arguments: The arguments without the program name.
+        environment: Only ``ETCD_*`` variables are read.
+        default_host: This host's externally reachable address, or "" if unknown.
 
     Raises:
-        UsageError: the command line is not well formed.
-        FlagError: a value, a file or their combination cannot be used.
+        UsageError: The command line is malformed.
+        FlagError: A value, a file or a combination of flags is invalid.
     """
     given = _read_arguments(arguments)
     if given.get("help") or given.get("h"):
@@ -96,12 +94,12 @@ def _startup(given: Mapping[str, Value], warnings: list[str], default_host: str)
     return Startup("", config, tuple(dict.fromkeys(warnings)), machines)
 
 
-#: How etcd begins to complain of a value without its flag.
+#: Prefixes of etcd errors that mention a value but not its flag.
 _ABOUT_ONE_VALUE: Final = ("unknown", "unexpected", "expected", "error parsing")
 
 
 def _with_flag(problem: str, given: Mapping[str, Value]) -> str:
-    """The problem with the flag whose value it is about, where etcd's words name the value alone."""
+    """Append the offending flag to an etcd error that mentions only the value."""
     if "--" in problem or not problem.startswith(_ABOUT_ONE_VALUE):
         return problem
     for name, value in given.items():
@@ -112,7 +110,7 @@ def _with_flag(problem: str, given: Mapping[str, Value]) -> str:
 
 
 def _read_arguments(arguments: Sequence[str]) -> dict[str, Value]:
-    """Go's flag syntax: -f v, -f=v, --f v, --f=v, and a bare -f for booleans; ``--`` ends the flags."""
+    """Parse Go's flag syntax: -f v, -f=v, --f v, --f=v, or -f for booleans; ``--`` ends the flags."""
     given: dict[str, Value] = {}
     rest = list(arguments)
     while rest:
@@ -149,7 +147,7 @@ def _read_arguments(arguments: Sequence[str]) -> dict[str, Value]:
 
 
 def _likely(name: str) -> str:
-    """What somebody may have meant who wrote a flag that there is not."""
+    """Return a "did you mean" hint for an unknown flag, or ""."""
     found = likely(name, [flag.name for flag in TABLE if flag.group])
     return f" (did you mean {found}?)" if found else ""
 
@@ -184,13 +182,13 @@ def _read_environment(
 
 
 def _read_file(path: str, warnings: list[str]) -> dict[str, Value]:
-    """The configuration file: the flags' names as keys; unknown keys are ignored, as in etcd, but told."""
+    """Read the configuration file, keyed by flag name. Unknown keys are ignored with a warning."""
 
     def ignored(key: object, likely: str = "") -> None:
         warnings.append(f"unrecognized setting {key} in {path} is ignored{likely}")
 
     try:
-        with open(path, encoding="utf-8") as file:  # read once, before any world exists
+        with open(path, encoding="utf-8") as file:  # runs before a World exists
             document = yaml.safe_load(file)
     except OSError as problem:
         raise FlagError(f"open {path}: {(problem.strerror or str(problem)).lower()}") from None
@@ -217,7 +215,7 @@ def _read_file(path: str, warnings: list[str]) -> dict[str, Value]:
 
 
 def _read_yaml(flag: Flag, value: Any) -> Value:
-    """A YAML value, strict about its type as etcd's decoder is; a duration may be a number of nanoseconds."""
+    """Convert a YAML value with etcd's strict typing. A duration may be a number of nanoseconds."""
     wrong = FlagError(
         f"error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {_json_name(value)} into Go"
         f" struct field configYAML.{flag.name} of type {flag.kind.value} ({flag.name}: {value})"
@@ -259,39 +257,39 @@ def _json_name(value: Any) -> str:
 _MEMBER_USAGE: Final = """\
 Usage:
 
-  tercet [flags]              run one member; the flags are etcd's
-  tercet --config-file FILE   the same from a YAML file; other flags and variables are ignored
+  tercet [flags]              run one member; accepts etcd's flags
+  tercet --config-file FILE   run one member from a YAML file; ignores other flags and variables
 """
 _USAGE: Final = f"""\
 {_MEMBER_USAGE}\
   tercet --version            print the version
-  tercet cluster              run three members on this machine
-  tercet top                  who leads, who is behind, what the cluster still bears
-  tercet certs                make certificates for members and clients
-  tercet gateway start        pass connections on to any member that can be reached
-  tercet grpc-proxy start     hand calls on to a cluster, perhaps under a namespace
+  tercet cluster              run a local 3-member cluster
+  tercet top                  monitor the leader, replication lag and fault tolerance
+  tercet certs                generate TLS certificates for members and clients
+  tercet gateway start        run a TCP proxy to the reachable members
+  tercet grpc-proxy start     run a gRPC proxy, optionally with a key namespace
 
-  tercet sim run --seed 7     run a simulated cluster with faults; sim explore: the bare core
-  tercet campaign run         many such runs, each one checked, shrunk when it fails
-  tercet trace play FILE      step through a recorded run in the browser, and ask what if
-  tercet lesson play          learn and teach Raft by running it
-  tercet lab new              write Raft yourself, and see what breaks it
+  tercet sim run --seed 7     simulate a cluster with faults (sim explore: the core only)
+  tercet campaign run         run many simulations, check them and shrink failures
+  tercet trace play FILE      replay and branch a recorded run in the browser
+  tercet lesson play          play interactive Raft lessons
+  tercet lab new              implement Raft yourself and test it under faults
   tercet check FILE           check a recorded history for linearizability
-  tercet bench, tercet fuzz   measure beside etcd; send damaged streams to both ports
-  tercet openapi              print the description of the JSON gateway
-  Each of them has its own --help.
+  tercet bench, tercet fuzz   benchmark against etcd; fuzz the client and peer ports
+  tercet openapi              print the OpenAPI description of the JSON gateway
+  Each command has its own --help.
 
-Every flag may be written -f v, -f=v, --f v or --f=v, or given as a variable ETCD_F.
+Every flag may be written -f v, -f=v, --f v or --f=v, or set in the environment as ETCD_F.
 """
 
 
 def usage_text() -> str:
-    """What follows an error in the command line: short, so that the error stays in sight."""
+    """Return the usage shown after an error; it is short so that the error stays visible."""
     return f"{_MEMBER_USAGE}\n'tercet --help' lists all flags and commands.\n"
 
 
 def help_text() -> str:
-    """What ``tercet --help`` prints."""
+    """Return the text of ``tercet --help``."""
     lines = [_USAGE]
     group = ""
     for flag in TABLE:

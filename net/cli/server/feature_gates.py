@@ -1,7 +1,7 @@
-"""``--feature-gates`` of etcd 3.6: one flag that turns features on and off, each a flag of its own before.
+"""Parse etcd 3.6's ``--feature-gates``, which replaces several individual boolean flags.
 
-The syntax and the refusals are those of the library that etcd uses for it. A gate that no flag here stands
-for is known, and has no effect.
+The syntax and error messages match the library that etcd uses. A known gate without a corresponding flag is
+accepted and has no effect.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ..goflags.values import FlagError, parse_bool
 
 __all__ = ["feature_gates"]
 
-#: Gate -> the flag that it stands for, "" for none.
+#: Maps each gate to its flag, or to "" if it has none.
 _GATES: Final[Mapping[str, str]] = {
     "CompactHashCheck": "compact-hash-check-enabled",
     "DistributedTracing": "",
@@ -38,10 +38,10 @@ _GROUPS: Final[Mapping[str, tuple[str, ...]]] = {"AllAlpha": _ALPHA, "AllBeta": 
 
 
 def feature_gates(text: str) -> dict[str, bool]:
-    """The flags that ``Gate=true,Other=false`` sets; a gate of its own beats the group it is in.
+    """Return the flags set by ``Gate=true,Other=false``. An explicit gate overrides its group.
 
     Raises:
-        FlagError: a gate that does not exist, or no boolean.
+        FlagError: A gate is unknown or its value is not a boolean.
     """
     given: dict[str, bool] = {}
     for part in filter(None, (one.strip() for one in text.split(","))):

@@ -1,6 +1,6 @@
-"""From the values of flags to a member's configuration: defaults, rules between flags, etcd's refusals.
+"""Resolve flag values into a ``MemberConfig``: apply defaults and validate with etcd's error messages.
 
-Nothing is read from a disk or the network here, so that a wrong command line is known at once.
+This module does no disk or network I/O, so an invalid command line fails immediately.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from .flag_table import FLAGS, TABLE, Effect, Kind
 __all__ = ["resolve"]
 
 ELECTION_MS_MAX: Final = 50_000
-#: Well below what one frame between members may hold (core/wire/peer.py).
+#: Well below the maximum size of a peer frame (core/wire/peer.py).
 REQUEST_BYTES_MAX: Final = 10 << 20
-#: Between two looks of a proxy at the members, however often the flag wants them.
+#: Lower bound for ``--proxy-refresh-interval``.
 REFRESH_SECONDS_MIN: Final = 0.1
 _HOUR: Final = 3600.0
-#: Field of ``MemberConfig`` -> the flag that it is.
+#: Maps each ``MemberConfig`` field to the flag of the same name.
 _PLAIN: Final = {
     one.name: flag for one in fields(MemberConfig) if (flag := one.name.replace("_", "-")) in FLAGS
 }
@@ -41,19 +41,19 @@ _ADVERTISE: Final = ("initial-advertise-peer-urls", "advertise-client-urls")
 
 
 class _Values:
-    """The flags' values by name, defaults filled in, each with its type."""
+    """Typed access to flag values, with defaults filled in."""
 
     def __init__(self, given: Mapping[str, Value]) -> None:
         self.given = given = {**given, **feature_gates(str(given.get("feature-gates", "")))}
         self._values: dict[str, Value] = {flag.name: read_value(flag, flag.default) for flag in TABLE}
         self._values.update(given)
-        for name, value in given.items():  # the old spelling counts where the new one is not given
+        for name, value in given.items():  # the experimental- form applies unless the plain form is set
             plain = name.removeprefix("experimental-")
             if plain != name and plain not in given:
                 self._values[plain] = value
 
     def advertise(self, host: str) -> None:
-        """As in etcd: who listens on all addresses and advertises the default, ``localhost``, means this."""
+        """Advertise ``host`` instead of the default ``localhost`` when listening on 0.0.0.0, as etcd does."""
         for listen, advertise in zip(_LISTEN, _ADVERTISE, strict=False):
             url = urlsplit(self.texts(listen)[0])
             default = read_value(FLAGS[advertise], FLAGS[advertise].default)
@@ -61,7 +61,7 @@ class _Values:
                 self._values[advertise] = (f"http://{host}:{url.port}",)
 
     def plain(self, name: str) -> Any:
-        """As a field of ``MemberConfig`` has it: times are seconds."""
+        """Return the value in the form that ``MemberConfig`` uses (durations in seconds)."""
         found = self._values[name]
         return float(found) if name in _TIMES and isinstance(found, int) else found
 
@@ -88,12 +88,12 @@ class _Values:
 
 
 def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str = "") -> MemberConfig:
-    """Fill in defaults, check everything, and make the configuration; ``FlagError`` in etcd's words.
+    """Apply defaults, validate and build the configuration. Raises ``FlagError`` with etcd's wording.
 
     Args:
-        given: what was given, by flag.
-        warnings: what should be said at start-up is added.
-        default_host: by which others reach this machine; "": nobody knows.
+        given: The explicitly set values, by flag name.
+        warnings: Startup warnings are appended to this list.
+        default_host: This host's externally reachable address, or "" if unknown.
     """
     values = _Values(given)
     if default_host:
@@ -218,8 +218,8 @@ def _check_timing(heartbeat: int, election: int) -> None:
 def _check_request_bytes(size: int) -> None:
     if not 0 < size <= REQUEST_BYTES_MAX:
         raise FlagError(
-            f"--max-request-bytes must be 1 to {REQUEST_BYTES_MAX}"
-            f" (a member must be able to send a request on to the others); got {size}"
+            f"--max-request-bytes must be 1 to {REQUEST_BYTES_MAX} (a request must fit into a peer "
+            f"message); got {size}"
         )
 
 
@@ -257,7 +257,7 @@ def _client_tls(values: _Values) -> TlsSettings:
         cipher_suites=values.texts("cipher-suites"),
         min_version=values.text("tls-min-version"),
         max_version=values.text("tls-max-version"),
-        skip_san_check=True,  # clients may come from anywhere: only members are tied to their addresses
+        skip_san_check=True,  # only peer certificates are tied to their source address
         self_signed_years=values.number("self-signed-cert-validity"),
     )
 
@@ -284,7 +284,7 @@ def _peer_tls(values: _Values) -> TlsSettings:
 
 
 def _check_tls(values: _Values, client: TlsSettings, peer: TlsSettings, warnings: list[str]) -> None:
-    """Certificates where URLs ask for them; a warning where they are given in vain."""
+    """Require certificates for TLS URLs, and warn about TLS settings that have no effect."""
     try:
         check_settings(client)
         check_settings(peer)
@@ -321,13 +321,13 @@ def _is_secure(url: str) -> bool:
     return url.startswith(("https://", "unixs://"))
 
 
-# The rest.
+# Other settings.
 
 
 def _initial_cluster(text: str, name: str) -> tuple[dict[str, tuple[str, ...]], str]:
-    """Read ``n1=url,n2=url`` (a name may come twice, with another URL each time), and what is wrong with it.
+    """Parse ``n1=url,n2=url`` (names may repeat) and return the members and an error message or "".
 
-    That matters to a member without a log alone, and nobody knows here whether there is one.
+    The error is not raised because it only matters if the member has no WAL, which is not known yet.
     """
     members: dict[str, list[str]] = {}
     for part in text.split(","):
@@ -346,8 +346,11 @@ def _initial_cluster(text: str, name: str) -> tuple[dict[str, tuple[str, ...]], 
 
 
 def _retention(text: str, mode: str) -> float:
-    """Seconds or revisions: a bare number is hours or revisions, a duration seconds or, as in etcd, as many
-    revisions as it has nanoseconds."""
+    """Return the retention in seconds (periodic mode) or revisions (revision mode).
+
+    A bare number means hours or revisions. As in etcd, a duration in revision mode counts one revision per
+    nanosecond.
+    """
     if text.lstrip("+").isdecimal():
         return float(int(text)) if mode == "revision" else int(text) * _HOUR
     try:
@@ -358,7 +361,7 @@ def _retention(text: str, mode: str) -> float:
 
 
 def _discovery_tls(values: _Values) -> ClientTls | None:
-    """Towards the members of ``--discovery-endpoints``."""
+    """Return the TLS settings for ``--discovery-endpoints``, or None for plaintext."""
     authorities, cert, key = (values.text(f"discovery-{name}") for name in ("cacert", "cert", "key"))
     if not (authorities or cert or key) and values.flag("discovery-insecure-transport"):
         return None
@@ -372,7 +375,7 @@ def _discovery_login(values: _Values) -> tuple[str, str] | None:
 
 
 def _may_be_proxy(values: _Values) -> bool:
-    """Nobody needs to know where a proxy is."""
+    """Return whether the process may run as a proxy, which needs no advertised client URLs."""
     falls_back = bool(values.text("discovery")) and values.text("discovery-fallback") == "proxy"
     return falls_back or values.text("proxy") != "off"
 
@@ -392,7 +395,7 @@ def _proxy_mode(values: _Values) -> ProxyMode:
 
 
 def _configure(values: _Values, client_tls: TlsSettings, peer_tls: TlsSettings) -> MemberConfig:
-    """Each field is the flag of its own name, but for those that say here what they are."""
+    """Build the configuration. Fields not listed here come from the flag of the same name."""
     name, domain = values.text("name"), values.text("discovery-srv")
     own_urls = values.texts("initial-advertise-peer-urls")
     meeting = values.text("discovery") or values.text("discovery-token")

@@ -1,8 +1,8 @@
-"""A barrier: so many parties begin together, and end together.
+"""Double barrier: a fixed number of parties enter and leave a section together.
 
-Everybody who arrives puts a key of his own. As soon as enough of them wait, one transaction marks exactly
-those as a round, whoever sends it: by putting them again, which gives them one and the same ``mod_revision``.
-So latecomers belong to the next round, and the parties of a round know each other by its revision.
+Each party creates its own key. Once enough keys are waiting, any party starts a round by rewriting exactly
+that many keys in one transaction, which gives them the same ``mod_revision``. That revision identifies the
+round; parties that arrive later belong to the next one.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from .ownership import guard_key
 
 __all__ = ["open_barrier"]
 
-#: As many as fit into one transaction.
+#: The number of operations that fit in one transaction.
 PARTIES_MAX: Final = 128
 
 
 @asynccontextmanager
 async def open_barrier(client: RpcClient, name: str | bytes, parties: int, ttl: int) -> AsyncIterator[int]:
-    """Run the body together with others; see ``Client.barrier``."""
+    """Run the body as one party of a round; see ``Client.barrier``."""
     if not 1 <= parties <= PARTIES_MAX:
-        raise ValueError(f"need 1 to {PARTIES_MAX} parties, got {parties}")
+        raise ValueError(f"parties must be between 1 and {PARTIES_MAX}, got {parties}")
     async with open_lease(client, ttl) as lease:
         place = await take_place(client, encode(name) + b"/", lease)
         barrier = _Barrier(client, encode(name) + b"/", parties)
@@ -47,7 +47,7 @@ class _Barrier:
         self._span = below(prefix)
 
     async def begin(self, key: bytes) -> int:
-        """Wait until the key belongs to a round; the round's revision."""
+        """Wait until ``key`` is part of a round, and return the round's revision."""
         async for rows in Observer(self._client, self._span, self._look):
             mine = next((row for row in rows if row.key == key), None)
             if mine is None:
@@ -57,10 +57,10 @@ class _Barrier:
             waiting = [row for row in rows if row.version == 1]
             if len(waiting) >= self._parties:
                 await self._open(waiting[: self._parties])
-        raise LeaseLost(f"{decode(key)!r} was deleted while its owner waited")
+        raise LeaseLost(f"barrier key {decode(key)!r} was deleted while its owner waited")
 
     async def end(self, revision: int) -> None:
-        """Wait until every other party of the round has ended, or died."""
+        """Wait until every other party of the round has finished or died."""
         async for rows in Observer(self._client, self._span, self._look):
             if not any(row.mod_revision == revision for row in rows):
                 return
@@ -71,7 +71,7 @@ class _Barrier:
         return tuple(row for row in found.kvs if is_place(start, row)), found.header.revision
 
     async def _open(self, parties: Sequence[KeyValue]) -> None:
-        """Make them a round, unless one of them has gone or belongs to one by now."""
+        """Start a round with ``parties``, unless one of them has left or joined another round."""
         compares = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in parties]
         marks = [Put(row.key, ignore_value=True, ignore_lease=True) for row in parties]
         await self._client.txn(compares, marks, idempotent=True)

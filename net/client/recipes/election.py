@@ -1,4 +1,4 @@
-"""Elections: one leader among many candidates, known to all by what it proclaims."""
+"""Leader election among clients. The leader publishes a value, such as its address."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ __all__ = ["Election", "LeaderHandle"]
 
 
 class LeaderHandle(LockHandle):
-    """The office of a leader; see ``LockHandle`` for its fencing token.
+    """Leadership of an election, yielded by ``Election.campaign``. See ``LockHandle`` for the fencing token.
 
     Example::
 
-        async with db.election("scheduler").campaign("10.0.0.1") as office:
-            await office.proclaim("10.0.0.1, busy")
+        async with db.election("scheduler").campaign("10.0.0.1") as leader:
+            await leader.proclaim("10.0.0.1, busy")
     """
 
     def __init__(self, held: LockHandle, client: RpcClient) -> None:
@@ -31,14 +31,20 @@ class LeaderHandle(LockHandle):
         self._client = client
 
     async def proclaim(self, value: str | bytes) -> None:
-        """Tell everybody something else. Raises ``Conflict`` when somebody else leads by now."""
+        """Publish a new value without giving up leadership.
+
+        Raises:
+            Conflict: This client is no longer the leader. The value was not written.
+        """
         put = Put(self.key, encode(value), self.lease.id)
         if not (await self._client.txn(self.conditions(), [put], idempotent=True)).succeeded:
-            raise Conflict(f"{decode(self.key)!r} leads no more")
+            raise Conflict(f"{decode(self.key)!r} is no longer the leader")
 
 
 class Election(Generic[AnyStr]):
-    """The election of a name. Candidates of ``etcdctl elect`` and of etcd's own recipes take part in it.
+    """A leader election, returned by ``Client.election``.
+
+    It is compatible with ``etcdctl elect`` and with etcd's election recipe.
 
     Example::
 
@@ -57,28 +63,32 @@ class Election(Generic[AnyStr]):
     async def campaign(
         self, value: str | bytes, *, ttl: int = 5, wait: float | None = None
     ) -> AsyncIterator[LeaderHandle]:
-        """Wait to be elected, and lead while the body runs.
+        """Wait to be elected, and stay the leader during an ``async with`` block.
 
         Args:
-            value: What others shall know of the leader, such as its address.
-            ttl: Seconds until another leads when this one has died or is cut off.
-            wait: Seconds to wait for the office; None: as long as it takes.
+            value: The value to publish as the leader, such as this program's address.
+            ttl: Seconds until another candidate takes over if this program dies or loses contact with the
+                cluster.
+            wait: Seconds to wait for leadership; 0: lead only if there is no leader; None: no limit.
+
+        Yields:
+            A ``LeaderHandle`` with the fencing token.
 
         Raises:
             LeaseLost: Leadership was lost; see ``Client.lock``.
-            NotAcquired: Others led for all of ``wait``.
+            NotAcquired: This candidate was not elected within ``wait`` seconds. The body did not run.
         """
         async with self._line.hold(encode(value), ttl, wait) as held:
             yield LeaderHandle(held, self._client)
 
     async def leader(self) -> KeyValue[AnyStr] | None:
-        """Who leads now, by its value; None: nobody."""
+        """Return the current leader's key and published value, or None if there is no leader."""
         return (await self._look())[0]
 
     def leaders(self) -> Observer[KeyValue[AnyStr] | None]:
-        """Who leads now, and whoever does from then on, for ``async for``; None while nobody does.
+        """Return an async iterator over the current leader and every later one.
 
-        What a leader proclaims is told, too.
+        It yields None while there is no leader, and yields again when the leader proclaims a new value.
         """
         return Observer(self._client, below(self._line.prefix), self._look)
 

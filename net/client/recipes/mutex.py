@@ -1,8 +1,9 @@
-"""Standing in line: what locks, semaphores and elections have in common.
+"""The FIFO wait queue behind locks, semaphores and elections.
 
-Everybody puts a key of his own below one name, and those whose keys were created first have their turn. The
-key goes with its owner's lease, so who dies or is cut off leaves the line by himself. Keys are laid out as by
-etcd's own recipes: whoever uses those, or ``etcdctl lock``, stands in the same line.
+Each contender creates its own key under a common prefix, and the keys with the lowest create revisions hold
+the lock. Each key is attached to its owner's lease, so a contender that dies or is partitioned leaves the
+queue when the lease expires. The key layout matches etcd's recipes and ``etcdctl lock``, so their clients
+share the same queue.
 """
 
 from __future__ import annotations
@@ -30,30 +31,36 @@ RECHECK_SECONDS: Final = 30.0
 
 
 class NotAcquired(Rejected):
-    """Others held it for as long as the caller wanted to wait.
+    """A lock, semaphore or leadership did not become available within ``wait`` seconds.
 
     Example::
 
         async with db.lock("backup"):
             try:
                 async with db.lock("backup", wait=0):
-                    raise AssertionError("never two at a time")
+                    raise AssertionError("unreachable: the lock is held")
             except tercet.NotAcquired:
-                print("later, then")
+                print("a backup is already running")
     """
 
 
 class LockHandle:
-    """What its owner holds: a lock, a place at a semaphore, an office.
+    """Ownership of a lock, a semaphore slot, a leadership or a job.
 
-    ``revision`` is the fencing token: higher for each holder than for those before him. Whatever the holder
-    writes to should remember the highest one that it has seen, and refuse a lower one.
+    Pass the handle as ``held`` to make a write conditional on ownership. To protect an external resource,
+    send it the fencing token; the resource should remember the highest token it has seen and reject lower
+    ones.
 
     Example::
 
         async with db.lock("backup") as held:
-            await db.put("last-backup", "now", held=held)  # refused if the lock was lost
+            await db.put("last-backup", "now", held=held)  # raises Conflict if the lock was lost
             print("fencing token:", held.revision)
+
+    Attributes:
+        key: The key that represents ownership.
+        revision: The fencing token. Each holder's token is higher than those of earlier holders.
+        lease: The lease that the key is attached to.
     """
 
     def __init__(self, key: bytes, revision: int, lease: Lease) -> None:
@@ -82,7 +89,7 @@ def owned_key(held: LockHandle) -> OwnedKey:
 
 
 def _name(lease_id: int) -> bytes:
-    """What etcd's recipes call the key of a lease."""
+    """Return the key suffix that etcd's recipes use for a lease."""
     return b"%x" % (lease_id & (1 << 64) - 1)
 
 
@@ -95,9 +102,9 @@ def is_place(prefix: bytes, row: KeyValue) -> bool:
 
 
 async def take_place(client: RpcClient, prefix: bytes, lease: Lease, value: bytes = b"") -> LockHandle:
-    """Create the lease's own key below ``prefix``.
+    """Create the contender's key for ``lease`` under ``prefix``.
 
-    A second attempt finds what the first one did, so that no outcome stays unknown.
+    The transaction is idempotent: a retry finds the key that the first attempt created.
     """
     key = prefix + _name(lease.id)
     done = await client.txn(
@@ -112,11 +119,11 @@ async def take_place(client: RpcClient, prefix: bytes, lease: Lease, value: byte
 
 
 class WaitQueue:
-    """The line below ``name``, of whom the first ``size`` have their turn."""
+    """The queue of contenders under ``name``. The first ``size`` of them are the holders."""
 
     def __init__(self, client: RpcClient, name: str | bytes, size: int = 1) -> None:
         if size < 1:
-            raise ValueError(f"need room for at least one, got {size}")
+            raise ValueError(f"size must be at least 1, got {size}")
         self._client = client
         self._size = size
         self.prefix = encode(name) + b"/"
@@ -137,7 +144,7 @@ class WaitQueue:
             held = await take_place(self._client, self.prefix, lease, value)
             left = None if wait is None else max(0.0, until - clock.monotonic())
             if not await self._wait(held, left):
-                raise NotAcquired(f"{decode(self.prefix[:-1])!r} is held by others")
+                raise NotAcquired(f"{decode(self.prefix[:-1])!r} is held by another client")
             return held
 
         client = self._client
@@ -145,7 +152,7 @@ class WaitQueue:
             yield held
 
     async def _wait(self, held: LockHandle, wait: float | None) -> bool:
-        """True once it is the holder's turn, False when ``wait`` is over."""
+        """Return True once ``held`` has acquired, or False after ``wait`` seconds."""
         if wait is None:
             await self._turn(held)
             return True
@@ -156,7 +163,7 @@ class WaitQueue:
         return not scope.cancelled_caught
 
     async def _turn(self, held: LockHandle) -> None:
-        """Return once it is the holder's turn; what fails meanwhile is tried again while the lease lives."""
+        """Wait until ``held`` has acquired. Transient errors are retried while the lease is alive."""
         while True:
             try:
                 before = await self._before(held)
@@ -181,10 +188,10 @@ class WaitQueue:
                     return
 
     async def _before(self, held: LockHandle) -> tuple[bytes, int] | None:
-        """The last of those who were here before, and when it was seen; None when it is the holder's turn."""
+        """Return the predecessor's key and the revision of the read, or None if ``held`` has acquired."""
         others, revision = await self._older(held, self._size)
         places = [row for row in others if is_place(self.prefix, row)]
-        if len(places) < len(others):  # somebody keeps something else below this name: look at all of them
+        if len(places) < len(others):  # unrelated keys share the prefix: read without a limit
             others, revision = await self._older(held, 0)
             places = [row for row in others if is_place(self.prefix, row)]
         return (places[0].key, revision) if len(places) >= self._size else None

@@ -1,8 +1,8 @@
-"""A queue of jobs: each is taken by one worker, and comes back when that one dies.
+"""A job queue with at-least-once delivery: a job whose worker dies is delivered again.
 
-A job is a key below ``name/jobs/``, named by a revision that was drawn for it, so that the keys are in the
-order of arrival. A worker claims it by a key below ``name/claims/`` that goes with his lease, and deletes
-both in one transaction when he is done.
+A job is a key under ``name/jobs/``. It is named after a revision allocated for it, so the keys sort in
+arrival order. A worker claims a job with a leased key under ``name/claims/``, and deletes both keys in one
+transaction when it finishes.
 """
 
 from __future__ import annotations
@@ -23,13 +23,16 @@ __all__ = ["Job", "Queue"]
 
 
 class Job(LockHandle, Generic[AnyStr]):
-    """A job that was taken; see ``LockHandle`` for its fencing token.
+    """A claimed job, yielded by ``Queue.take``. See ``LockHandle`` for the fencing token.
 
     Example::
 
         await db.queue("pictures").put("cat.png")
         async with db.queue("pictures").take() as job:
             await db.put(f"small/{job.value}", "...", held=job)
+
+    Attributes:
+        value: The value that was passed to ``Queue.put``.
     """
 
     def __init__(self, held: LockHandle, value: AnyStr) -> None:
@@ -38,10 +41,10 @@ class Job(LockHandle, Generic[AnyStr]):
 
 
 class Queue(Generic[AnyStr]):
-    """Jobs in the order in which they were put.
+    """A FIFO job queue, returned by ``Client.queue``.
 
-    A job is done at least once: when its worker dies, is cut off or raises, another one gets it. So doing it
-    again must be harmless, or be refused by its fencing token.
+    Delivery is at least once: if a worker dies, loses contact with the cluster or raises, another worker gets
+    the job. Jobs must therefore be idempotent, or protect their effects with the fencing token.
 
     Example::
 
@@ -60,25 +63,34 @@ class Queue(Generic[AnyStr]):
         self._read: Reader[AnyStr] = reader_of(name)
 
     async def put(self, value: str | bytes) -> None:
-        """Add a job at the end. Raises ``OutcomeUnknown`` when it may be in the queue, or not."""
+        """Append a job to the queue.
+
+        Raises:
+            OutcomeUnknown: The job may or may not have been added.
+        """
         ticket = await self._client.txn((), [Put(self._name)], idempotent=True)
         await self._client.put(self._jobs + b"%016x" % ticket.header.revision, encode(value))
 
     async def size(self) -> int:
-        """How many jobs are not done yet."""
+        """Return the number of unfinished jobs, including those that are claimed."""
         start, end = below(self._jobs)
         return (await self._client.get(start, range_end=end, count_only=True)).count
 
     @asynccontextmanager
     async def take(self, *, ttl: int = 5) -> AsyncIterator[Job[AnyStr]]:
-        """Wait for a job and do it in the body: it is done when that ends, and comes back when that raises.
+        """Wait for a job, and hold a claim on it during an ``async with`` block.
+
+        The job is removed if the body exits normally, and released to other workers if the body raises.
 
         Args:
-            ttl: Seconds until another worker gets the job when this one has died or is cut off.
+            ttl: Seconds until another worker gets the job if this one dies or loses contact with the cluster.
+
+        Yields:
+            The claimed ``Job``.
 
         Raises:
-            LeaseLost: The claim or its lease was lost, and the body was cancelled. Another worker may get
-                the job.
+            LeaseLost: The claim or its lease was lost, and the body was cancelled. Another worker may get the
+                job.
         """
         async with hold_by_lease(self._client, ttl, self._claim) as job:
             async with guard_key(self._client, owned_key(job)):
@@ -92,14 +104,16 @@ class Queue(Generic[AnyStr]):
                 raise owned_key(job).lost()
 
     async def _claim(self, lease: Lease) -> Job[AnyStr]:
-        """Wait until there is a job that nobody does, and until nobody else was quicker."""
+        """Wait for an unclaimed job and claim it. Retry if another worker claims it first."""
         async for number, _ in Observer(self._client, below(self._name + b"/"), self._first_free):
             if number is not None and (job := await self._try(number, lease)) is not None:
                 return job
-        raise AssertionError("views never end")
+        raise AssertionError("an Observer never stops iterating")
 
     async def _first_free(self) -> tuple[tuple[bytes | None, int], int]:
-        """The first job that nobody does, or None, and the revision: any change is worth another look."""
+        """Return the first unclaimed job, or None. The state includes the revision, so any change wakes the
+        observer.
+        """
         start, end = below(self._claims)
         claims = await self._client.get(start, range_end=end)  # etcd 3.7 omits leases with ``keys_only``
         taken = {row.key[len(self._claims) :] for row in claims.kvs if row.lease}

@@ -1,4 +1,4 @@
-"""Who offers a service, and where: entries that go when their owner dies."""
+"""A service registry: each instance has a leased key that expires when the instance dies."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from .ownership import watch_while
 
 __all__ = ["Registry"]
 
-#: The pause before an instance that has vanished tries to come back.
+#: The delay before a lost entry is written again.
 PAUSE_SECONDS: Final = 0.5
 
 
 class Registry(Generic[AnyStr]):
-    """The instances of a service, each with what it tells of itself.
+    """The live instances of a service, returned by ``Client.registry``. Each publishes a value.
 
     Example::
 
@@ -44,16 +44,16 @@ class Registry(Generic[AnyStr]):
     async def register(
         self, instance: str | bytes, value: str | bytes = "", *, ttl: int = 5
     ) -> AsyncIterator[None]:
-        """Keep an entry in the registry while the body runs.
+        """Register an instance during an ``async with`` block.
 
-        The body is never cancelled. If the entry is deleted, or its lease expires or is revoked, the entry
-        is written again as soon as the cluster accepts it.
+        The body is never cancelled. If the entry is deleted, or its lease expires or is revoked, the entry is
+        written again as soon as the cluster accepts it.
 
         Args:
-            instance: Its name, such as ``10.0.0.1:8080``. A later instance with the same name replaces this
-                one until it leaves.
-            value: What others shall know of it.
-            ttl: Seconds until others stop seeing an instance that has died.
+            instance: The instance's name, such as ``10.0.0.1:8080``. A later instance with the same name
+                replaces this one until it leaves.
+            value: The metadata to publish for the instance.
+            ttl: Seconds until the entry expires if this program dies.
         """
         there = trio.Event()
         stay = partial(self._stay, self._prefix + encode(instance), encode(value), ttl, there)
@@ -62,11 +62,11 @@ class Registry(Generic[AnyStr]):
             yield
 
     async def instances(self) -> dict[AnyStr, AnyStr]:
-        """The values of all instances that are alive, by their names."""
+        """Return a dictionary that maps the name of each live instance to its value."""
         return (await self._look())[0]
 
     def changes(self) -> Observer[dict[AnyStr, AnyStr]]:
-        """The instances now, and again each time that one comes, goes or tells something else."""
+        """Return an async iterator that yields ``instances()`` now and after every change."""
         return Observer(self._client, below(self._prefix), self._look)
 
     async def _stay(self, key: bytes, value: bytes, ttl: int, there: trio.Event) -> None:
@@ -77,7 +77,7 @@ class Registry(Generic[AnyStr]):
                     done = await self._client.txn((), [Put(key, value, lease.id)], idempotent=True)
                     there.set()
                     await watch_while(self._client, key, done.header.revision, lease.ttl)
-            except TercetError:  # a refusal, too, such as of a full cluster, is no reason to stop serving
+            except TercetError:  # once registered, retry even after a rejection such as a full quota
                 if not there.is_set():
                     raise
             await self._client.world.clock.sleep(PAUSE_SECONDS)

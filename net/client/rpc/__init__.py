@@ -1,7 +1,7 @@
-"""The Trio client library: kv, watch and lease over the ``World`` ports, for real and simulated clusters.
+"""The low-level Trio client for the KV, Watch and Lease services, on real and simulated hosts.
 
-Names are imported when they are first asked for: a command line that makes one call needs the framing and
-the errors alone, and importing everything would take longer than the call.
+Names are imported on first use. A command-line tool that makes one call needs only the framing and the
+errors, and importing everything would take longer than the call.
 """
 
 from __future__ import annotations

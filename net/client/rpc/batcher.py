@@ -1,12 +1,13 @@
-"""Calls of state machines that travel in company: what waits on one connection anyway goes as one request.
+"""Batch concurrent state machine calls on one connection into one ``CallMany`` RPC.
 
-A call that is alone leaves at once. While its request is under way others gather, and leave together when
-it has been answered, or after ``WAIT_SECONDS``; whoever was answered and calls again at once is among them.
-So the more callers there are, the less each call costs: one request, one entry of the log, one answer.
+A single call is sent immediately. While its request is in flight, later calls accumulate in a batch, which is
+sent when that request completes or after ``WAIT_SECONDS``. Callers that receive a result and immediately call
+again join that batch. A batch costs one request, one log entry and one response, so the cost per call falls
+as concurrency rises.
 
-Nobody notices but by the clock. Each call has a result or an error of its own, and whoever stops waiting
-leaves the others alone. A request that is refused as a whole has done nothing: what may be wrong with one of
-its calls is found out by making each by itself. When its outcome is unknown, so is that of each.
+Batching affects only latency. Each call has its own result or error, and cancelling one call does not affect
+the others. A rejected batch has no effect; if a single call may be the cause, each call is retried
+individually. If the outcome of a batch is unknown, so is the outcome of every call in it.
 """
 
 from __future__ import annotations
@@ -34,17 +35,17 @@ __all__ = ["CALL", "CALL_MANY", "CallBatcher"]
 CALL: Final = "/tercetpb.Machines/Call"
 CALL_MANY: Final = "/tercetpb.Machines/CallMany"
 
-#: Calls in one request, and their letters with those expected of the answers; a larger call goes by itself.
+#: Limits of a batch: calls, and bytes of arguments plus expected results. A larger call is not batched.
 CALLS_MAX: Final = 256
 BYTES_MAX: Final = 64 << 10
-#: Expected of an answer before there was one. Every member makes all answers to a request at once.
+#: The initial estimate of a result's size. Every member builds all results of a batch in memory at once.
 ANSWER_BYTES: Final = 4 << 10
-#: How long calls wait for the request before theirs.
+#: The maximum time that a batch waits for the previous request.
 WAIT_SECONDS: Final = 0.005
-#: How long nobody tries again after a member has said that it takes no calls in company.
+#: How long batching stays disabled after a member reports that it does not support ``CallMany``.
 REST_SECONDS: Final = 5.0
 
-#: Refusals that may be about one call only.
+#: Status codes that a single call in a batch may have caused.
 _ABOUT_ONE: Final = (
     Code.INVALID_ARGUMENT, Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION,
     Code.UNIMPLEMENTED,
@@ -54,7 +55,7 @@ Metadata = tuple[tuple[str, str], ...]
 
 
 class _Call(Protocol):
-    """The part of ``connection.Call`` that is used here."""
+    """The subset of ``channel.Call`` that this module uses."""
 
     messages: deque[bytes]
     error: TercetError | None
@@ -65,39 +66,39 @@ class _Call(Protocol):
 
 
 class _Connection(Protocol):
-    """The part of ``connection.GrpcConnection`` that is used here."""
+    """The subset of ``connection.GrpcConnection`` that this module uses."""
 
     def start(self, path: str, metadata: Metadata = ()) -> _Call: ...
     async def unary(self, path: str, message: bytes, metadata: Metadata = ()) -> bytes: ...
 
 
 class _Party:
-    """The calls of one request. All are under way at once, so those of one command may go together."""
+    """The calls of one request. They are concurrent, so they may be reordered to group them by command."""
 
     def __init__(self, until: float) -> None:
-        #: By machine and method, and then by place: the arguments.
+        #: The arguments of each call, by (machine, method) and then by slot.
         self.calls: dict[tuple[str, str], dict[int, str]] = {}
         self.places = self.size = self.answer_bytes = 0
-        self.until = until  # monotonic seconds; then it is too late for all
+        self.until = until  # the deadline of all calls, in monotonic seconds
         self.metadata: Metadata = ()
-        #: Woken when it has ended, or when who looked at its time for all has left.
+        #: Woken when the batch ends, or when the caller that enforces its deadline leaves.
         self.callers = WaitList()
         self.is_timed = True
         self.has_ended = False
         self.error: TercetError | None = None
-        self.results: dict[int, str | rpc.Refusal] = {}  # by place
+        self.results: dict[int, str | rpc.Refusal] = {}  # by slot
         self._request: _Call | None = None
 
     def join(self, command: tuple[str, str], arguments: str, metadata: Metadata) -> int:
-        """Take a call; its place."""
+        """Add a call and return its slot."""
         self.places = place = self.places + 1
         self.calls.setdefault(command, {})[place] = arguments
         self.size += len(arguments)
-        self.metadata = metadata  # all are one user's, and the last token is the newest
+        self.metadata = metadata  # all calls belong to one user, and the last token is the newest
         return place
 
     def leave(self, command: tuple[str, str], place: int) -> None:
-        """Its caller does not wait any more; before the request has left, it goes without the call."""
+        """Remove a cancelled call. If the request has not been sent yet, it omits the call."""
         calls = self.calls[command]
         del calls[place]
         if not calls:
@@ -106,7 +107,7 @@ class _Party:
             self._request.cancel()
 
     def send(self, connection: _Connection) -> None:
-        """Make the request, if anybody waits for it."""
+        """Send the request, unless all its calls were cancelled."""
         calls = [(command, dict(arguments)) for command, arguments in self.calls.items()]
         if not calls:
             self.end(None)
@@ -130,8 +131,8 @@ class _Party:
         request.send(message.SerializeToString(), end=True)
 
     def _take(self, request: _Call, places: list[list[int]]) -> None:
-        """Take what the request has ended with. Raises nothing: the connection's other calls rely on it."""
-        self._request = request.on_end = None  # nobody should have to look for this circle
+        """Handle the end of the request. Must not raise: it runs in the connection's shared reader."""
+        self._request = request.on_end = None  # break the reference cycle
         error = request.error
         if error is None:
             count = sum(map(len, places))
@@ -143,7 +144,7 @@ class _Party:
                 else:
                     self._read(rpc.CallManyResponse.FromString(message), places)
             except (DecodeError, ValueError, IndexError):
-                error = rpc_error(Code.INTERNAL, f"need one message with answers to {count} calls")
+                error = rpc_error(Code.INTERNAL, f"expected one message with results for {count} calls")
         self.end(error)
 
     def _read(self, response: rpc.CallManyResponse, places: list[list[int]]) -> None:
@@ -153,15 +154,15 @@ class _Party:
                 self.results[those[refusal.place]] = refusal
 
     def end(self, error: TercetError | None) -> None:
-        """Everybody is answered, with what is in ``answers`` or with this error."""
+        """Wake all callers, which then read ``results`` or raise ``error``."""
         if not self.has_ended:
             self.has_ended = True
             self.error = error
             self.callers.wake()
 
     async def wait(self, clock: Clock) -> None:
-        """Wait until it has ended, and end it when its time is over."""
-        if self.has_ended:  # at once
+        """Wait until the batch ends, and fail it if its deadline passes."""
+        if self.has_ended:  # it ended synchronously
             await trio.lowlevel.checkpoint()
         with clock.timeout(self.until - clock.monotonic()) as scope:
             while not self.has_ended:
@@ -172,39 +173,39 @@ class _Party:
                 self._request.cancel()
 
     def hand_over(self) -> None:
-        """Who looked at the time for all has left: from now on everybody does."""
+        """Make every remaining caller enforce the deadline, because the first caller has left."""
         if not self.has_ended:
             self.is_timed = False
             self.callers.wake()
 
 
 class CallBatcher:
-    """The calls of one connection."""
+    """Batches the state machine calls of one connection."""
 
     def __init__(self, connection: _Connection, clock: Clock) -> None:
         self._connection = connection
         self._clock = clock
         self._gathering: _Party | None = None
-        self._last: _Party | None = None  # that has left
-        self._answer_bytes = ANSWER_BYTES  # of a call, in the last request that was answered
+        self._last: _Party | None = None  # the most recently sent batch
+        self._answer_bytes = ANSWER_BYTES  # per call, in the last successful response
         self._apart_until = 0.0
 
     async def call(
         self, command: tuple[str, str], arguments: str, metadata: Metadata, timeout: float
     ) -> str | None:
-        """Call a command.
+        """Call a command as part of a batch.
 
         Args:
-            command: The names of its machine and itself.
-            arguments: As in a ``CallRequest``.
-            metadata: With the token of the client's user.
-            timeout: In seconds.
+            command: The names of the state machine and the method.
+            arguments: The JSON arguments, as in a ``CallRequest``.
+            metadata: The request metadata, including the auth token.
+            timeout: The timeout in seconds.
 
         Returns:
-            The JSON of its result. None: nothing has happened; make the call by itself.
+            The result as JSON, or None if the call had no effect and must be sent individually.
 
         Raises:
-            RpcError, ConnectionLost, NotProcessed, RequestTimedOut: as for a call by itself.
+            RpcError, ConnectionLost, NotProcessed, RequestTimedOut: As for an individual call.
         """
         if len(arguments) > BYTES_MAX or (self._apart_until and self._clock.monotonic() < self._apart_until):
             return None
@@ -231,7 +232,7 @@ class CallBatcher:
             if not party.has_ended:
                 party.leave(command, place)
             if is_first:
-                self._send(party)  # the others rely on it, whatever became of this caller
+                self._send(party)  # send it for the other callers even if this one was cancelled
                 party.hand_over()
         if party.error is not None:
             self._judge(party, party.error)
@@ -243,23 +244,23 @@ class CallBatcher:
         return result
 
     def _judge(self, party: _Party, error: TercetError) -> None:
-        """Raise the error of a whole request, unless it may be about another call in it."""
+        """Raise the error of a whole batch, unless another call in the batch may have caused it."""
         if not isinstance(error, RpcError):
-            raise type(error)(*error.args)  # each caller has one of its own
+            raise type(error)(*error.args)  # each caller gets its own exception object
         if party.places == 1 or error.code not in _ABOUT_ONE:
             raise rpc_error(error.code, error.message)
         if error.code == Code.UNIMPLEMENTED:
             self._apart_until = self._clock.monotonic() + REST_SECONDS
 
     async def _wait_for_others(self) -> None:
-        """Let those join who wait anyway."""
+        """Wait for the previous request, so that concurrent calls can join the batch."""
         last = self._last
         if last is None or (last.has_ended and last.places == 1):
-            return  # a caller who is alone
+            return  # there are no concurrent callers
         if not last.has_ended:
             with self._clock.timeout(WAIT_SECONDS):
                 await last.callers.sleep()
-        await trio.lowlevel.checkpoint()  # whoever was answered with it may call again
+        await trio.lowlevel.checkpoint()  # let the callers of the previous batch call again
 
     def _send(self, party: _Party) -> None:
         if party is self._gathering:

@@ -1,4 +1,4 @@
-"""A client's calls, whatever carries them: one RPC under way, and what several of them go over."""
+"""The transport-independent parts of the client: one in-flight RPC, and the channel that carries RPCs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["Call", "GrpcChannel"]
 
 
 class Call(Reply):
-    """One RPC under way. Messages arrive in order; ``error`` is set when it ended in anything but OK."""
+    """One in-flight RPC. Messages arrive in order; ``error`` is set if the call ended with a failure."""
 
     __slots__ = (
         "_calls", "_taken", "_wake", "abandoned", "ended", "error", "on_end", "outgoing", "stream_id",
@@ -31,32 +31,32 @@ class Call(Reply):
         self._wake: trio.Event | None = None
         self._taken: trio.Event | None = None
         self.stream_id = stream_id
-        self.outgoing: deque[tuple[bytes, bool]] = deque()  # what the flow-control window holds back
+        self.outgoing: deque[tuple[bytes, bool]] = deque()  # data blocked by flow control
         self.ended = False
         self.error: TercetError | None = None
-        self.on_end: Callable[[], None] | None = None  # called once, when it has ended
-        #: Nobody will look at what comes: the next message ends the call. Any finaliser may set it.
+        self.on_end: Callable[[], None] | None = None  # called once, when the call ends
+        #: The call has no reader, so the next message cancels it. Safe to set from a finalizer.
         self.abandoned = False
 
     def send(self, message: bytes, *, end: bool = False) -> None:
-        """Send a message, after those that wait for the window; ``end`` half-closes behind it."""
+        """Queue a message for sending. ``end`` half-closes the stream after it."""
         self.outgoing.append((framed(message), end))
         self._calls.pump(self)
 
     def close_sending(self) -> None:
-        """Half-close; harmless when the call has ended."""
+        """Half-close the stream. Does nothing if the call has ended."""
         self.outgoing.append((b"", True))
         self._calls.pump(self)
 
     async def sent(self) -> None:
-        """Wait until the server's window has taken all that was sent, or the call has ended."""
+        """Wait until flow control has let all queued messages through, or the call has ended."""
         while self.outgoing and not self.ended:
             self._taken = trio.Event()
             await self._taken.wait()
 
     @trio.lowlevel.enable_ki_protection
     async def receive(self) -> bytes | None:
-        """The next message; None after the last one of a call that ended with OK. Raises its error."""
+        """Return the next message, or None after the last one. Raise the call's error if it failed."""
         while not self.messages:
             if self.ended:
                 if self.error is not None:
@@ -69,11 +69,11 @@ class Call(Reply):
         return message
 
     def cancel(self) -> None:
-        """Tell the server that nobody waits; harmless when the call has ended."""
+        """Cancel the call. Does nothing if it has ended."""
         self._calls.cancel(self)
 
     def feed(self, data: bytes) -> None:
-        """Take bytes of the answer, and wake who waits for the messages they complete."""
+        """Parse response bytes, and wake the reader if they complete a message."""
         super().feed(data)
         if self.messages:
             self.wake()
@@ -97,49 +97,55 @@ class Call(Reply):
 
 
 class GrpcChannel(ABC):
-    """What a client's calls go over: a connection (``connection``), or nothing at all (``local``)."""
+    """The transport of a client's calls: an HTTP/2 connection, or direct calls to an embedded member."""
 
     def __init__(self, clock: Clock) -> None:
-        self.company = CallBatcher(self, clock)  # of calls to state machines
+        self.company = CallBatcher(self, clock)  # batches state machine calls
         self.usable = True  # new calls may be started
 
     @abstractmethod
     def start(self, path: str, metadata: tuple[tuple[str, str], ...] = ()) -> Call:
-        """Open a call; its head leaves with its first message. ``NotProcessed``: there is no room."""
+        """Open a call. Its headers are sent with its first message.
+
+        Raises:
+            NotProcessed: The channel does not accept another call.
+        """
 
     @abstractmethod
     def retire(self) -> None:
-        """Take no more calls; close once those that are open have ended."""
+        """Stop accepting calls, and close once the open ones have ended."""
 
     @abstractmethod
     def pump(self, call: Call) -> None:
-        """Send what can be sent of a call's messages."""
+        """Send as much of a call's queued data as possible."""
 
     @abstractmethod
     def repay(self, call: Call) -> None:
-        """Let the server go on: somebody has taken a message."""
+        """Return flow-control credit to the server after the reader has consumed a message."""
 
     @abstractmethod
     def cancel(self, call: Call) -> None:
-        """End a call for which nobody waits."""
+        """Cancel a call."""
 
     async def unary(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
-        """One request, one answer. Raises ``RpcError``, ``ConnectionLost`` or ``NotProcessed``."""
+        """Make a unary call. Raises ``RpcError``, ``ConnectionLost`` or ``NotProcessed``."""
         call = self.start(path, metadata)
         try:
             call.send(message, end=True)
-            if call.ended:  # at once, which only a member in this program can do
+            if call.ended:  # only an embedded member responds synchronously
                 await trio.lowlevel.checkpoint()
             answer = await call.receive()
             if answer is None or await call.receive() is not None:
-                raise rpc_error(13, "a unary call must be answered by one message")
+                raise rpc_error(13, "a unary call must return exactly one message")
             return answer
         finally:
             if not call.ended:
                 call.cancel()
 
     async def gathered(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
-        """One request, any number of answers, one behind the other: protobuf reads them as one, merged."""
+        """Make a server-streaming call and concatenate its messages, which protobuf parses as one merged
+        message.
+        """
         call = self.start(path, metadata)
         parts: list[bytes] = []
         try:

@@ -1,9 +1,9 @@
-"""The client: calls to a cluster over one connection at a time, which moves on when an endpoint fails.
+"""The low-level client. It uses one connection at a time and fails over to the next endpoint.
 
-A call that has not been sent yet tries the next endpoint until its timeout. A read that failed without an
-answer is tried again elsewhere, because reading twice is harmless; a write never is (bug zoo
-retry-non-idempotent): it ends in ``OutcomeUnknown``, and its caller decides. Everything goes through the
-``World`` ports, so the same client drives a real cluster and a simulated one.
+A request that has not been sent is retried on the next endpoint until its timeout. A read that gets no
+response is retried too, because reads are idempotent. A write is not, unless the caller marks it idempotent
+(see the planted bug retry-non-idempotent): it raises ``OutcomeUnknown``, and the caller decides. All I/O goes
+through the ``World`` ports, so the same client drives real and simulated clusters.
 """
 
 from __future__ import annotations
@@ -76,16 +76,16 @@ def open_client(
     login: tuple[str, str] | None = None,
     patience: KeepaliveParams = DEFAULT_PATIENCE,
 ) -> RpcClient:
-    """A client for ``async with``.
+    """Create a client, to be used in ``async with``.
 
     Args:
-        world: The machine the client runs on.
-        endpoints: Client URLs such as ``http://127.0.0.1:2379``; the first is tried first.
-        request_timeout: Seconds a call may take unless it says otherwise; >= 0, with 0 all are too late.
-        tls: For ``https`` endpoints, and for those without a scheme; None: those are plain, and ``https``
-            ones are verified by the system's authorities.
-        login: User name and password, for a cluster with authentication; see ``RpcClient.log_in``.
-        patience: How long a silent endpoint is borne with, whatever a call's own timeout is.
+        world: The host that the client runs on.
+        endpoints: Client URLs such as ``http://127.0.0.1:2379``, tried in order.
+        request_timeout: The default timeout of a call in seconds, >= 0. With 0, every call times out.
+        tls: TLS settings for ``https`` endpoints and for endpoints without a scheme. None: endpoints without
+            a scheme use plaintext, and ``https`` endpoints are verified against the system's CAs.
+        login: The user name and password, if authentication is enabled; see ``RpcClient.log_in``.
+        patience: The dial and keepalive timeouts, which are independent of the timeouts of calls.
     """
     return RpcClient(
         world, endpoints, request_timeout=request_timeout, tls=tls, login=login, patience=patience
@@ -93,7 +93,7 @@ def open_client(
 
 
 class RpcClient(LeaseCalls):
-    """Talks to a cluster; entered as an async context manager. Any number of tasks may call it at once."""
+    """A gRPC client for one cluster and an async context manager. Any number of tasks may share it."""
 
     def __init__(
         self,
@@ -106,17 +106,19 @@ class RpcClient(LeaseCalls):
         patience: KeepaliveParams = DEFAULT_PATIENCE,
     ) -> None:
         if not endpoints or request_timeout < 0:
-            raise ValueError(f"need endpoints and a timeout >= 0, got {endpoints!r} and {request_timeout}")
+            raise ValueError(
+                f"expected at least one endpoint and a timeout >= 0, got {endpoints!r} and {request_timeout}"
+            )
         self.world = world
         self.request_timeout = request_timeout
         self._endpoints = [(url, read_url(url).authority) for url in endpoints]
         self._dialer = Dialer(world, tls, protocols=("h2",))
         self._login = login
         self._patience = patience
-        #: What goes with every call: the token that ``log_in`` got.
+        #: Sent with every call: the token obtained by ``log_in``.
         self.metadata: tuple[tuple[str, str], ...] = ()
         self._next = 0
-        self._range_streams = True  # until a member says that it has none
+        self._range_streams = True  # False once a member reports that it lacks RangeStream
         self._current: GrpcChannel | None = None
         self._connecting = trio.Lock()
         self._nurseries: AbstractAsyncContextManager[trio.Nursery]
@@ -132,13 +134,13 @@ class RpcClient(LeaseCalls):
     ) -> bool:
         assert self._nursery is not None
         self._nursery.cancel_scope.cancel()
-        # The body's own error goes on as it is, not in a group.
+        # Let the body's exception propagate unchanged, without an exception group.
         await self._nurseries.__aexit__(None, None, None)
         return False
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The client URLs it was given, in their order."""
+        """The configured client URLs, in order."""
         return tuple(url for url, _ in self._endpoints)
 
     # Key-value.
@@ -153,9 +155,9 @@ class RpcClient(LeaseCalls):
         timeout: float | None = None,
         idempotent: bool = False,
     ) -> PutResult:
-        """Set a key. Raises ``Rejected`` or ``OutcomeUnknown``, like every write here.
+        """Set a key. Like every write, this may raise ``Rejected`` or ``OutcomeUnknown``.
 
-        ``idempotent``, here and below: doing it twice comes to the same, so try again after the second.
+        With ``idempotent``, this and the other writes are retried when their outcome is unknown.
         """
         request = Put(key, value, lease, prev_kv).request()
         answer = await self.call(
@@ -221,7 +223,7 @@ class RpcClient(LeaseCalls):
         timeout: float | None = None,
         idempotent: bool = False,
     ) -> TxnResult:
-        """Do ``success`` if all compares hold, else ``failure``, at one revision."""
+        """Atomically run ``success`` if all comparisons are true, and ``failure`` otherwise."""
         request = Txn(tuple(compares), tuple(success), tuple(failure)).request()
         answer = await self.call(
             "/etcdserverpb.KV/Txn", request, rpc.TxnResponse.FromString, timeout, idempotent=idempotent
@@ -229,7 +231,7 @@ class RpcClient(LeaseCalls):
         return read_txn(answer)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
-        """Forget what was before ``revision``."""
+        """Discard the history before ``revision``."""
         request = rpc.CompactionRequest(revision=revision, physical=physical)
         await self.call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse.FromString, timeout)
 
@@ -265,10 +267,10 @@ class RpcClient(LeaseCalls):
             track_progress=track_progress, seen_revision=seen_revision, resume=resume,
         )  # fmt: skip
 
-    # The cluster.
+    # Cluster status.
 
     async def status(self, *, timeout: float | None = None) -> Status:
-        """The state of the member that answers."""
+        """Return the status of the connected member."""
         answer = await self.call(
             "/etcdserverpb.Maintenance/Status",
             rpc.StatusRequest(),
@@ -289,12 +291,12 @@ class RpcClient(LeaseCalls):
     async def members(
         self, *, linearizable: bool = False, timeout: float | None = None
     ) -> tuple[Member, ...]:
-        """The cluster's members.
+        """Return the cluster's members.
 
         Args:
-            linearizable: After every change that was answered before. Otherwise as the answering member
-                knows them, which may have heard less, but needs no majority.
-            timeout: In seconds; None: the client's.
+            linearizable: Reflect every acknowledged membership change. False: return the connected member's
+                view, which may be stale but needs no quorum.
+            timeout: The timeout in seconds; None: the client's default.
         """
         answer = await self.call(
             "/etcdserverpb.Cluster/MemberList",
@@ -310,7 +312,7 @@ class RpcClient(LeaseCalls):
     # Calls and connections.
 
     async def log_in(self) -> None:
-        """Get a token for the calls to come. Does nothing without a user name.
+        """Obtain a token for later calls. Does nothing if the client has no credentials.
 
         Raises:
             RpcError: The name or password is wrong, or authentication is not enabled.
@@ -322,11 +324,11 @@ class RpcClient(LeaseCalls):
         self.metadata = (("token", answer.token),)
 
     def lacks_token(self, refusal: str) -> bool:
-        """Whether it was for want of a good token that something was refused, and another can be had."""
+        """Return whether an error message calls for a new token and the client has credentials to get one."""
         return self._login is not None and wants_token(refusal)
 
     async def renew_token(self) -> None:
-        """Go on with another token, or with none when authentication has been turned off."""
+        """Obtain a new token, or drop the token if authentication has been disabled."""
         try:
             await self.log_in()
         except RpcError as error:
@@ -335,13 +337,13 @@ class RpcClient(LeaseCalls):
             self.metadata = ()
 
     async def command(self, machine: str, method: str, arguments: str) -> str:
-        """Call a command of a state machine of users, with others that wait on this client if there are any.
+        """Call a command of a user-defined state machine, batched with concurrent calls on this client.
 
         Args:
-            arguments: As in a ``CallRequest``.
+            arguments: The JSON arguments, as in a ``CallRequest``.
 
         Returns:
-            The JSON of its result.
+            The result as JSON.
         """
         connection, had_token = self._current, bool(self.metadata)
         if connection is not None and connection.usable:
@@ -357,7 +359,7 @@ class RpcClient(LeaseCalls):
             else:
                 if result is not None:
                     return result
-        # Nothing has happened yet.
+        # The call has had no effect so far; send it individually.
         request = machines.CallRequest(machine=machine, method=method, arguments=arguments)
         return (await self.call(CALL, request, machines.CallResponse.FromString)).result
 
@@ -373,11 +375,11 @@ class RpcClient(LeaseCalls):
         """Make one unary call.
 
         Args:
-            path: Service and method.
+            path: The gRPC service and method.
             request: The protobuf request.
-            read: Makes the answer of its bytes.
-            timeout: Seconds; None: the client's.
-            idempotent: Doing it twice is harmless: try again when the outcome is unknown.
+            read: Parses the response bytes.
+            timeout: The timeout in seconds; None: the client's default.
+            idempotent: Retry if the outcome is unknown.
         """
         return read(await self._call(RetryState(path, request.SerializeToString(), idempotent), timeout))
 
@@ -387,15 +389,17 @@ class RpcClient(LeaseCalls):
         if scope.cancelled_caught:
             self.rotate()
             places = ", ".join(url for url, _ in self._endpoints)
-            raise attempts.last or Unreachable(f"no connection to {places} in time: does it run?")
+            raise attempts.last or Unreachable(
+                f"timed out connecting to {places}; check that the cluster is running"
+            )
         return answer
 
     async def _answer(self, attempts: RetryState) -> bytes:
-        """Try until there is an answer, or an error that ends the call; its timeout is the caller's."""
+        """Retry until there is a response or a final error. The caller enforces the timeout."""
         while True:
             connection = await self.connection()
             attempts.begin()
-            # Other calls keep the old token while a new one is asked for: without any they would be refused.
+            # Other calls keep the old token during a renewal; without a token they would be rejected.
             metadata = () if attempts.path == AUTHENTICATE else self.metadata
             try:
                 ask = connection.gathered if attempts.path == RANGE_STREAM else connection.unary
@@ -412,14 +416,14 @@ class RpcClient(LeaseCalls):
             await self.world.clock.sleep(RETRY_SECONDS)
 
     async def connection(self) -> GrpcChannel:
-        """The present connection, or a new one; tries the endpoints in turn for as long as it takes."""
+        """Return the current connection, or dial the endpoints round-robin until one accepts."""
         current = self._current
         if current is not None and current.usable:
             return current
         async with self._connecting:
             while self._current is None or not self._current.usable:
                 url, authority = self._endpoints[self._next % len(self._endpoints)]
-                self._next += 1  # should the caller's time end here, the next call begins with another one
+                self._next += 1  # if the caller times out here, the next call starts elsewhere
                 connection: Connection | None = None
                 try:
                     with self.world.clock.timeout(self._patience.dial):
@@ -436,16 +440,16 @@ class RpcClient(LeaseCalls):
             return self._current
 
     def _speak(self, connection: Connection, authority: str) -> GrpcConnection:
-        """What makes the calls over a new connection."""
+        """Wrap a new transport connection in a gRPC channel."""
         return GrpcConnection(self.world, connection, authority, self._patience)
 
     def rotate(self) -> None:
-        """Use another endpoint for what comes next; open calls go on where they are."""
+        """Switch to the next endpoint for new calls. Open calls continue on their connection."""
         if self._current is not None:
             self.leave(self._current)
 
     def leave(self, connection: GrpcChannel) -> None:
-        """As ``rotate``, if that connection is still the present one."""
+        """Like ``rotate``, but only if ``connection`` is still the current one."""
         if connection is self._current:
             self._current = None
             self._next += 1

@@ -1,8 +1,8 @@
-"""One gRPC connection, client's side: framing by ``framing``, calls as small state machines.
+"""The client side of one gRPC connection. ``framing`` implements HTTP/2; each call is a state machine.
 
-A reader task feeds the frames and hands what comes to the calls; whoever calls writes at once through a
-bounded channel. When the connection ends, every call on it learns whether the server can have seen it:
-a stream beyond GOAWAY's last, or refused, was never processed; anything else that was sent may have been.
+A reader task parses frames and dispatches them to the calls. Callers write directly through a bounded buffer.
+When the connection ends, each call learns whether the server may have seen it: a refused stream, or one above
+GOAWAY's last stream ID, was never processed; any other request that was sent may have been.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ PENDING_BYTES_MAX: Final = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class KeepaliveParams:
-    """How long a client bears with a server that says nothing; all in seconds, all > 0."""
+    """Timeouts for detecting an unresponsive server, in seconds, all > 0."""
 
-    dial: float = 2.0  # until a connection stands
-    silence: float = 10.0  # with calls open and nothing heard: ask by a PING (servers of Go bear one in 5 s)
-    answer: float = 10.0  # and nothing heard after that: give the connection up
+    dial: float = 2.0  # to establish a connection
+    silence: float = 10.0  # silence with open calls before a PING (Go servers allow one per 5 s)
+    answer: float = 10.0  # further silence before the connection is closed
 
     def __post_init__(self) -> None:
         if min(self.dial, self.silence, self.answer) <= 0:
-            raise ValueError(f"need times > 0, got {self}")
+            raise ValueError(f"all timeouts must be > 0, got {self}")
 
 
 DEFAULT_PATIENCE: Final = KeepaliveParams()
 
 
 class GrpcConnection(GrpcChannel):
-    """A connection with its calls. ``run`` must run for anything to arrive."""
+    """An HTTP/2 connection and its calls. Responses arrive only while ``run`` is running."""
 
     def __init__(
         self,
@@ -65,21 +65,21 @@ class GrpcConnection(GrpcChannel):
 
     @property
     def idle(self) -> bool:
-        """No call is open."""
+        """Whether no call is open."""
         return not self._calls
 
     def start(self, path: str, metadata: tuple[tuple[str, str], ...] = ()) -> Call:
-        """Open a call; its head leaves with its first message. ``NotProcessed``: there is no room."""
+        """Open a stream. Raise ``NotProcessed`` if the connection is closed or at its stream limit."""
         if not self.usable:
             raise NotProcessed("the connection has been closed")
         stream_id = self._framing.open(path, metadata)
         if not stream_id:
-            raise NotProcessed("the connection takes no more calls now")
+            raise NotProcessed("the connection has reached its stream limit")
         call = self._calls[stream_id] = Call(self, stream_id)
         return call
 
     def pump(self, call: Call) -> None:
-        """Send what the windows allow of a call's messages."""
+        """Send as much of a call's queued data as the flow-control windows allow."""
         outgoing = call.outgoing
         while outgoing and not call.ended:
             data, end = outgoing[0]
@@ -93,8 +93,10 @@ class GrpcConnection(GrpcChannel):
         self._flush()
 
     def repay(self, call: Call) -> None:
-        """Let the server go on: somebody has taken a message. Who reads slowly is sent a window and no more
-        than one message beyond."""
+        """Return flow-control credit after the reader has consumed a message.
+
+        A slow reader buffers at most one window plus one message.
+        """
         if self._framing.repay(call.stream_id, call.unread):
             self._flush()
 
@@ -107,7 +109,7 @@ class GrpcConnection(GrpcChannel):
         self._flush()
 
     async def run(self) -> None:
-        """Receive until the connection ends; then every open call has ended, too."""
+        """Receive until the connection closes, then fail all calls that are still open."""
         reason = "connection closed by the server"
         try:
             async with trio.open_nursery() as nursery:
@@ -122,7 +124,7 @@ class GrpcConnection(GrpcChannel):
             self.close(reason)
 
     def _arrived(self, data: bytes) -> bool:
-        """Give to the calls what has arrived; False: nothing more is expected."""
+        """Dispatch received bytes to the calls. Return False if no more data is expected."""
         self._heard_at = self._world.clock.monotonic()
         for event in self._framing.receive(data):
             self._take(event)
@@ -130,13 +132,13 @@ class GrpcConnection(GrpcChannel):
         return self.usable or not self.idle
 
     def retire(self) -> None:
-        """Take no more calls; close once those that are open have ended."""
+        """Stop accepting calls, and close once the open ones have ended."""
         self.usable = False
         if self.idle:
             self.close("retired")
 
     def close(self, reason: str = "closed") -> None:
-        """Close at once; the outcome of open calls is unknown."""
+        """Close immediately. The outcome of open calls is unknown."""
         self.usable = False
         self._connection.close()
         calls, self._calls = self._calls, {}
@@ -193,7 +195,7 @@ class GrpcConnection(GrpcChannel):
     def _flush(self) -> None:
         data = self._framing.take_output()
         if data and not self._channel.send(data):
-            self._connection.close()  # the reader finds out, and every call with it
+            self._connection.close()  # the reader notices and fails every call
 
     async def _write_rest(self, scope: trio.CancelScope) -> None:
         try:
@@ -207,7 +209,7 @@ class GrpcConnection(GrpcChannel):
             await clock.sleep(min(patience.silence, patience.answer))
             now = clock.monotonic()
             if self.idle:
-                self._heard_at = now  # there was nothing to hear
+                self._heard_at = now  # silence is expected without open calls
             silent = now - self._heard_at
             if silent < patience.silence:
                 continue

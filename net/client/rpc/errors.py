@@ -1,8 +1,8 @@
-"""What a client's call can end in besides an answer, sorted by what may have happened.
+"""Client errors, classified by whether the request may have taken effect.
 
-``RpcRejected`` and ``Unreachable`` are definite: nothing happened. ``RpcUnknown``, ``RequestTimedOut``
-and ``ConnectionLost`` are not: a write may have been applied, or may still be. A history records the
-first as fail and the second as info.
+``RpcRejected`` and ``Unreachable`` are definite: the request had no effect. ``RpcUnknown``,
+``RequestTimedOut`` and ``ConnectionLost`` are indefinite: a write may have been applied, or may still be. A
+history records definite errors as ``fail`` and indefinite ones as ``info``.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ __all__ = [
 
 
 class Unreachable(Rejected):
-    """No endpoint could be connected to in time; the request was never sent.
+    """The client could not connect to any endpoint within its timeout. The request was never sent.
 
     Example::
 
         try:
-            async with tercet.connect("localhost:1", timeout=1) as nobody:
-                await nobody.get("greeting")
+            async with tercet.connect("localhost:1", timeout=1) as client:
+                await client.get("greeting")
         except tercet.Unreachable:
             print("is the cluster running?")
     """
 
 
 class NotProcessed(Rejected):
-    """The server closed the connection or refused the stream before it looked at the request."""
+    """The server closed the connection or refused the stream before it processed the request."""
 
 
 class RequestTimedOut(OutcomeUnknown):
-    """No answer came within the call's timeout."""
+    """No response arrived within the call's timeout."""
 
 
 class ConnectionLost(OutcomeUnknown):
@@ -51,7 +51,7 @@ class ConnectionLost(OutcomeUnknown):
 
 
 class Compacted(Rejected):
-    """A watch asked for revisions that are gone; ``compact_revision`` is the oldest one still there.
+    """A watch needs revisions that have been compacted. List the keys and watch from the listing's revision.
 
     Example::
 
@@ -60,7 +60,10 @@ class Compacted(Rejected):
             async for event in db.watch(prefix="jobs/", since=1):
                 break
         except tercet.Compacted:
-            jobs = await db.range(prefix="jobs/")  # then watch on, since=jobs.revision
+            jobs = await db.range(prefix="jobs/")  # then watch with since=jobs.revision
+
+    Attributes:
+        compact_revision: The oldest revision that is still available.
     """
 
     def __init__(self, compact_revision: int) -> None:
@@ -89,7 +92,7 @@ class ClusterRestored(Compacted):
 
 
 class WatchCancelled(Rejected):
-    """The server ended a watch for another reason than compaction."""
+    """The server cancelled a watch for a reason other than compaction."""
 
 
 _KNOWN: Final = {
@@ -97,7 +100,7 @@ _KNOWN: Final = {
     for value in vars(rpc_errors).values()
     if isinstance(value, RpcError)
 }
-#: Codes that a server also sends when it has given up waiting for something that may still happen.
+#: Codes that a server also returns when it stops waiting for an operation that may still complete.
 _INDEFINITE: Final = frozenset(
     {
         Status.CANCELLED,
@@ -111,7 +114,7 @@ _INDEFINITE: Final = frozenset(
 
 
 def rpc_error(code: int, message: str) -> RpcError:
-    """The error for a status other than OK; an unknown text of an ambiguous code is indefinite."""
+    """Return the error for a non-OK status. An unrecognized message with an ambiguous code is indefinite."""
     known = _KNOWN.get((code, message))
     if known is not None:
         return type(known)(known.code, message)

@@ -1,10 +1,11 @@
-"""HTTP/2 as a gRPC client needs it, without I/O: frames in, frames out, windows in both directions.
+"""Sans-I/O HTTP/2 for a gRPC client: framing, and flow control in both directions.
 
-The client's calls fill one shape of stream: HEADERS, DATA, and on the way back HEADERS, DATA, HEADERS. This
-half knows that shape, shares its frame and HPACK modules with the server's half in ``core.wire``, and costs a
-fifth of a general library; simulations spend a quarter of their time in the clients otherwise.
+Every gRPC stream has the same shape: the client sends HEADERS and DATA, and receives HEADERS, DATA and
+trailing HEADERS. This module supports only that shape and shares its frame and HPACK code with the server in
+``core.wire``. It needs 20% of the time of a general-purpose library, with which simulations would spend 25%
+of their time in the clients.
 
-``receive`` returns what happened as tuples (kind, stream id, value); the connection gives them to its calls.
+``receive`` returns events as (kind, stream ID, value) tuples, which the connection dispatches to its calls.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ __all__ = ["ClientFraming", "Event", "FramingError"]
 
 STREAM_WINDOW: Final = 1 << 20
 CONNECTION_WINDOW: Final = 16 << 20
-#: Longest frame we announce to take, and longest header block.
+#: The largest frame and the largest header block that the client accepts.
 FRAME_BYTES_MAX: Final = 16384
 BLOCK_BYTES_MAX: Final = 65536
 CACHED_BLOCKS: Final = 256
@@ -48,11 +49,11 @@ _ACK: Final = settings_frame(())[:4] + bytes((Flag.ACK,)) + bytes(4)
 
 
 class FramingError(Rejected):
-    """The server broke the protocol; the connection must be closed."""
+    """The server violated the HTTP/2 protocol. The connection must be closed."""
 
 
 class ClientFraming:
-    """One connection's framing state. ``take_output`` must be sent after every call that may write."""
+    """The HTTP/2 state of one connection. Send ``take_output()`` after every method that may write."""
 
     def __init__(self, authority: str) -> None:
         self._authority = authority.encode()
@@ -60,16 +61,16 @@ class ClientFraming:
         self._decoder = HeaderDecoder()
         self._decoded: dict[bytes, list[Field]] = {}
         self._buffer = b""
-        self._block = b""  # of a HEADERS frame that CONTINUATIONs complete
+        self._block = b""  # a header block that awaits CONTINUATION frames
         self._block_stream = 0
         self._block_ends = False
         self._next_stream = 1
-        self._room = DEFAULT_WINDOW  # what we may send on the connection
-        self._rooms: dict[int, int] = {}  # ... and on each open stream
+        self._room = DEFAULT_WINDOW  # the connection's send window
+        self._rooms: dict[int, int] = {}  # the send window of each open stream
         self._first_room = DEFAULT_WINDOW
-        self._frame_bytes = 16384  # what the server takes in one frame
+        self._frame_bytes = 16384  # the server's maximum frame size
         self._streams_max = 100
-        self._taken = 0  # received on the connection and not yet given back
+        self._taken = 0  # bytes received on the connection since the last WINDOW_UPDATE
         self._taken_on: dict[int, int] = {}
         self._output: list[bytes] = [
             PREFACE,
@@ -84,12 +85,12 @@ class ClientFraming:
         ]
 
     def take_output(self) -> bytes:
-        """What must be sent now, in order."""
+        """Return and clear the bytes that are ready to be sent."""
         output, self._output = self._output, []
         return output[0] if len(output) == 1 else b"".join(output)
 
     def open(self, path: str, metadata: tuple[tuple[str, str], ...]) -> int:
-        """Begin a request; its stream id, or 0 when the connection takes no more streams now."""
+        """Open a stream and return its ID, or 0 if the connection is at its stream limit."""
         if len(self._rooms) >= self._streams_max or self._next_stream > MAX_STREAM_ID:
             return 0
         stream_id = self._next_stream
@@ -104,7 +105,10 @@ class ClientFraming:
         return stream_id
 
     def send(self, stream_id: int, data: bytes, end: bool) -> int:
-        """Send as much of ``data`` as the windows allow; how many bytes. ``end`` goes with the last one."""
+        """Send as much of ``data`` as the windows allow, and return the number of bytes sent.
+
+        With ``end``, the frame that carries the last byte has END_STREAM set.
+        """
         if stream_id not in self._rooms:
             return len(data)
         allowed = min(len(data), self._room, self._rooms[stream_id])
@@ -121,16 +125,16 @@ class ClientFraming:
         return allowed
 
     def reset(self, stream_id: int, code: int) -> None:
-        """Give a stream up."""
+        """Reset a stream."""
         if self._forget(stream_id):
             self._output.append(reset_frame(stream_id, code))
 
     def ping(self) -> None:
-        """Ask for a sign of life."""
+        """Send a PING."""
         self._output.append(FRAME.pack(0, 8, FrameType.PING, 0, 0) + bytes(8))
 
     def receive(self, data: bytes) -> list[Event]:
-        """Take received bytes; what they tell. Raises ``FramingError``."""
+        """Parse received bytes and return the resulting events. Raises ``FramingError``."""
         if self._buffer:
             data = self._buffer + data
         events: list[Event] = []
@@ -140,7 +144,7 @@ class ClientFraming:
             start = position + FRAME_BYTES
             size = high << 8 | low
             if size > FRAME_BYTES_MAX:
-                raise FramingError(f"a frame of {size} bytes, at most {FRAME_BYTES_MAX} are allowed")
+                raise FramingError(f"frame of {size} bytes exceeds the limit of {FRAME_BYTES_MAX}")
             position = start + size
             if position > end:
                 position = start - FRAME_BYTES
@@ -168,7 +172,7 @@ class ClientFraming:
             self._end_block(flags, events)
         elif kind == FrameType.CONTINUATION:
             if stream_id != self._block_stream or not stream_id:
-                raise FramingError("a CONTINUATION without its HEADERS")
+                raise FramingError("CONTINUATION without a preceding HEADERS frame")
             self._block += payload
             if len(self._block) > BLOCK_BYTES_MAX:
                 raise FramingError("a header block is too long")
@@ -179,26 +183,26 @@ class ClientFraming:
             self._take_settings(flags, payload, events)
         elif kind == FrameType.PING:
             if len(payload) != 8:
-                raise FramingError("a PING must have eight bytes")
+                raise FramingError("PING payload must be 8 bytes")
             if not flags & Flag.ACK:
                 self._output.append(FRAME.pack(0, 8, FrameType.PING, Flag.ACK, 0) + payload)
         elif kind == FrameType.RST_STREAM:
             if len(payload) != 4:
-                raise FramingError("a RST_STREAM must have four bytes")
+                raise FramingError("RST_STREAM payload must be 4 bytes")
             if self._forget(stream_id):
                 events.append(("reset", stream_id, int.from_bytes(payload, "big")))
         elif kind == FrameType.GOAWAY:
             if len(payload) < 8:
-                raise FramingError("a GOAWAY must have eight bytes or more")
+                raise FramingError("GOAWAY payload must be at least 8 bytes")
             events.append(("goaway", int.from_bytes(payload[:4], "big") & MAX_STREAM_ID, None))
         elif kind == FrameType.PUSH_PROMISE:
-            raise FramingError("the server pushes though it may not")
+            raise FramingError("the server sent PUSH_PROMISE although push is disabled")
 
     def _take_data(self, flags: int, stream_id: int, payload: bytes, events: list[Event]) -> None:
         size = len(payload)
         self._taken += size
         if self._taken > CONNECTION_WINDOW:
-            raise FramingError("the server sends beyond the connection's window")
+            raise FramingError("the server exceeded the connection's flow-control window")
         if stream_id not in self._rooms:
             return
         data = _unpadded(flags, payload) if flags & Flag.PADDED else payload
@@ -211,7 +215,7 @@ class ClientFraming:
         self._taken_on[stream_id] = self._taken_on.get(stream_id, 0) + size
 
     def repay(self, stream_id: int, unread: int) -> bool:
-        """Let the server send on once enough was read of what it sent. True: the output says so."""
+        """Queue a WINDOW_UPDATE if the reader has consumed enough of the stream. Return whether it did."""
         owed = self._taken_on.get(stream_id, 0) - unread
         if owed < STREAM_WINDOW // 4:
             return False
@@ -243,7 +247,7 @@ class ClientFraming:
     def _take_window(self, stream_id: int, payload: bytes, events: list[Event]) -> None:
         increment = int.from_bytes(payload, "big") & MAX_WINDOW
         if len(payload) != 4 or not increment:
-            raise FramingError("a WINDOW_UPDATE must have four bytes and open the window")
+            raise FramingError("WINDOW_UPDATE must be 4 bytes with a nonzero increment")
         if stream_id == 0:
             self._room += increment
         elif stream_id in self._rooms:
@@ -254,17 +258,17 @@ class ClientFraming:
         if flags & Flag.ACK:
             return
         if len(payload) % 6:
-            raise FramingError("SETTINGS must be pairs of six bytes")
+            raise FramingError("SETTINGS payload must be a multiple of 6 bytes")
         for key, value in struct.iter_unpack(">HI", payload):
             if key == Setting.INITIAL_WINDOW_SIZE:
                 if value > MAX_WINDOW:
-                    raise FramingError(f"need an initial window <= {MAX_WINDOW}, got {value}")
+                    raise FramingError(f"initial window size must be <= {MAX_WINDOW}, got {value}")
                 for stream_id in self._rooms:
                     self._rooms[stream_id] += value - self._first_room
                 self._first_room = value
             elif key == Setting.MAX_FRAME_SIZE:
                 if not 16384 <= value < 1 << 24:
-                    raise FramingError(f"need 16384 <= frame size < 2**24, got {value}")
+                    raise FramingError(f"maximum frame size must be >= 16384 and < 2**24, got {value}")
                 self._frame_bytes = value
             elif key == Setting.MAX_CONCURRENT_STREAMS:
                 self._streams_max = value
@@ -272,7 +276,7 @@ class ClientFraming:
         events.append(("room", 0, None))
 
     def _forget(self, stream_id: int) -> bool:
-        """The stream has ended on the server's side; False if it had before."""
+        """Drop a stream's state. Return False if the stream was already closed."""
         self._taken_on.pop(stream_id, None)
         return self._rooms.pop(stream_id, None) is not None
 
@@ -294,5 +298,5 @@ def _unpadded(flags: int, payload: bytes) -> bytes:
         return payload
     padding = payload[0] if payload else 256
     if padding >= len(payload):
-        raise FramingError("a frame has more padding than bytes")
+        raise FramingError("frame padding exceeds the payload")
     return payload[1 : len(payload) - padding]

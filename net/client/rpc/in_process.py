@@ -1,8 +1,7 @@
-"""Calls to a member that runs in the same program: its own handlers, and no connection between.
+"""In-process transport: call the handlers of an embedded member directly.
 
-To the client this is a connection like others (``GrpcChannel``), to the services a client like others
-(``net.server.call``). Requests and answers are the same bytes; only what carries them otherwise is not there:
-frames, windows and the system's sockets.
+The client sees an ordinary ``GrpcChannel``, and the services see an ordinary client (``net.server.call``).
+Requests and responses are the same bytes as on the network, without frames, flow-control windows or sockets.
 """
 
 from __future__ import annotations
@@ -24,20 +23,20 @@ from .errors import ConnectionLost, NotProcessed, rpc_error
 
 __all__ = ["LocalClient"]
 
-#: Answers of a stream that its reader has not taken, before the handler waits.
+#: Backpressure: a stream's handler waits when this many response bytes are unread.
 UNREAD_BYTES_MAX: Final = 1 << 20
 
 Metadata = tuple[tuple[str, str], ...]
 
 
 class LocalClient(RpcClient):
-    """The client of a member in the same program, and of no other: it has nowhere else to go.
+    """A client bound to one embedded member. It never fails over.
 
     Args:
-        world: The member's machine.
-        methods: The member's services.
-        endpoints: Where others reach the member.
-        request_timeout: See ``open_client``, as for ``login``.
+        world: The member's host.
+        methods: The member's gRPC handlers.
+        endpoints: The member's advertised client URLs.
+        request_timeout: See ``open_client``, which also describes ``login``.
     """
 
     def __init__(
@@ -48,7 +47,7 @@ class LocalClient(RpcClient):
         self._methods = methods
 
     async def connection(self) -> GrpcChannel:
-        """Where the next calls go; never waits."""
+        """Return the in-process channel. Never blocks."""
         if self._current is None or not self._current.usable:
             assert self._nursery is not None, "the client must be entered first"
             self._current = LocalCalls(self.world, self._methods, self._nursery)
@@ -56,9 +55,9 @@ class LocalClient(RpcClient):
 
 
 class LocalCalls(GrpcChannel):
-    """Calls to ``methods``; handlers of streams run in ``nursery``."""
+    """A channel that dispatches calls to ``methods``. Stream handlers run in ``nursery``."""
 
-    is_behind = False  # who asks reads its answers at once
+    is_behind = False  # responses are handed to the caller without buffering
 
     def __init__(self, world: World, methods: Methods, nursery: trio.Nursery) -> None:
         super().__init__(world.clock)
@@ -66,9 +65,9 @@ class LocalCalls(GrpcChannel):
         self._nursery = nursery
 
     def start(self, path: str, metadata: Metadata = ()) -> Call:
-        """Open a call; the handler gets it with its first message."""
+        """Open a call. Its handler starts with the first message."""
         if not self.usable:
-            raise NotProcessed("the client has turned away from this member")
+            raise NotProcessed("the in-process channel has been retired")
         unary = self._methods.unary.get(path)
         if unary is not None:
             return UnaryCall(self, unary, dict(metadata))
@@ -81,7 +80,7 @@ class LocalCalls(GrpcChannel):
         return refused
 
     def retire(self) -> None:
-        """Take no more calls; those that are open go on."""
+        """Stop accepting calls. Open calls continue."""
         self.usable = False
 
     def when_read(self, callback: Callable[[], None]) -> None:
@@ -89,15 +88,15 @@ class LocalCalls(GrpcChannel):
         callback()
 
     def pump(self, call: Call) -> None:
-        """Nothing holds anything back."""
+        """Do nothing: requests are not flow-controlled."""
 
     def repay(self, call: Call) -> None:
-        """Somebody has taken a message: there is room for another one."""
+        """Wake a handler that waits for the reader to consume responses."""
         if isinstance(call, StreamingCall):
             call.room.unpark_all()
 
     def cancel(self, call: Call) -> None:
-        """End a call for which nobody waits."""
+        """Cancel a call and its handler."""
         call.finish(ConnectionLost("the call was cancelled"))
         if isinstance(call, StreamingCall):
             call.scope.cancel()
@@ -108,12 +107,12 @@ def _nothing(_: object) -> None:
 
 
 class UnaryCall(Call):
-    """One request and one answer: the client's call, and the handler's (``net.server.call.UnaryCall``)."""
+    """A unary call, shared by the client and the handler (``net.server.call.UnaryCall``)."""
 
     __slots__ = ("_handler", "message", "metadata")
 
-    client_common_name = ""  # there is no certificate: who has a name shows a token
-    deadline = None  # who gives up waiting says so
+    client_common_name = ""  # there is no certificate; users authenticate with a token
+    deadline = None  # the client cancels the call when it times out
 
     def __init__(self, calls: LocalCalls, handler: UnaryHandler, metadata: Mapping[str, str]) -> None:
         super().__init__(calls, 0)
@@ -123,7 +122,7 @@ class UnaryCall(Call):
 
     @trio.lowlevel.enable_ki_protection
     def send(self, message: bytes, *, end: bool = False) -> None:
-        """Give the request to its handler, which may answer at once; Ctrl-C waits until it has it."""
+        """Pass the request to its handler, which may respond synchronously. Defers Ctrl-C until then."""
         if self.ended:
             return
         self.message = message
@@ -136,32 +135,32 @@ class UnaryCall(Call):
 
     @property
     def client(self) -> LocalCalls:
-        """Who asks."""
+        """The channel that made the call."""
         assert isinstance(self._calls, LocalCalls)
         return self._calls
 
     @property
     def answered(self) -> bool:
-        """It was answered, or nobody waits any more."""
+        """Whether the call has completed or been cancelled."""
         return self.ended
 
     def reply(self, message: bytes) -> None:
-        """Answer; without effect when nobody waits any more."""
+        """Send the response. Does nothing if the call has ended."""
         if not self.ended:
             self.put(message)
             self.finish(None)
 
     def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        """As ``reply`` with the pieces of a long response."""
+        """Like ``reply``, for a response that is split into parts."""
         self.reply(b"".join(parts))
 
     def fail(self, code: int, message: str) -> None:
-        """Answer with an error."""
+        """Respond with an error."""
         self.finish(rpc_error(code, message))
 
 
 class StreamingCall(Call):
-    """A streaming call, as its client sees it."""
+    """The client side of a streaming call."""
 
     __slots__ = ("_handler", "_nursery", "arrived", "has_all", "inbox", "metadata", "room", "scope")
 
@@ -170,16 +169,16 @@ class StreamingCall(Call):
     ) -> None:
         super().__init__(calls, 0)
         self.metadata = metadata
-        self.inbox: deque[bytes] = deque()  # requests that the handler has not taken
-        self.has_all = False  # there will be no more
+        self.inbox: deque[bytes] = deque()  # requests that the handler has not read
+        self.has_all = False  # the client has half-closed
         self.arrived = trio.lowlevel.ParkingLot()
         self.room = trio.lowlevel.ParkingLot()
         self.scope = trio.CancelScope()
-        self._handler: StreamHandler | None = handler  # until it runs
+        self._handler: StreamHandler | None = handler  # None once it has started
         self._nursery = nursery
 
     def send(self, message: bytes, *, end: bool = False) -> None:
-        """Send a request; ``end``: the last one."""
+        """Send a request. ``end`` half-closes the stream after it."""
         self.inbox.append(message)
         self.has_all = self.has_all or end
         self.arrived.unpark()
@@ -188,12 +187,12 @@ class StreamingCall(Call):
             self._nursery.start_soon(self._serve, handler)
 
     def close_sending(self) -> None:
-        """There will be no more requests."""
+        """Half-close the stream."""
         self.has_all = True
         self.arrived.unpark()
 
     async def sent(self) -> None:
-        """Wait until the handler has taken all requests, or the call has ended."""
+        """Wait until the handler has read all requests, or the call has ended."""
         while self.inbox and not self.ended:
             self._taken = trio.Event()
             await self._taken.wait()
@@ -213,7 +212,7 @@ class StreamingCall(Call):
 
 
 class LocalServerStream:
-    """A streaming call, as its handler sees it (``net.server.call.StreamCall``)."""
+    """The handler's side of a streaming call (``net.server.call.StreamCall``)."""
 
     client_common_name = ""
 
@@ -222,7 +221,7 @@ class LocalServerStream:
         self.metadata = call.metadata
 
     async def receive(self) -> bytes | None:
-        """The next request; None: there will be no more."""
+        """Return the next request, or None after the client has half-closed."""
         call = self._call
         await trio.lowlevel.checkpoint_if_cancelled()
         while not call.inbox:
@@ -235,7 +234,7 @@ class LocalServerStream:
         return message
 
     async def send(self, message: bytes) -> None:
-        """Send an answer; waits while the client is behind."""
+        """Send a response, and wait while too many bytes are unread."""
         call = self._call
         await trio.lowlevel.checkpoint_if_cancelled()
         if call.ended:

@@ -1,4 +1,4 @@
-"""Leases: grant, revoke, look at, and keep alive."""
+"""The Lease service: grant, revoke, inspect and keep alive."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from .values import Lease, LeaseState
 __all__ = ["KeepAlive", "LeaseCalls", "trusted_until"]
 
 KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
-#: The part of a lease's life that its holder counts on: clocks differ, and its last steps take time, too.
+#: The fraction of a TTL that the holder relies on. The rest covers clock drift and the holder's last steps.
 TRUSTED_PART: Final = 0.9
 #: Longest pause between renewals, in seconds. Only a renewal reveals that a lease without keys was revoked.
 RENEWAL_SECONDS_MAX: Final = 2.0
 
 
 def trusted_until(asked_at: float, ttl: float) -> float:
-    """Until when to trust a lease that was granted or renewed for ``ttl`` seconds on being asked then."""
+    """Return the time until which a lease is safe to use, given when its grant or renewal was requested."""
     return asked_at + ttl * TRUSTED_PART
 
 
 class LeaseCalls(Caller):
-    """The lease calls of ``Client``."""
+    """The lease methods of ``RpcClient``."""
 
     #: Returns once the application's event loop has responded. None: the client runs on that loop.
     ping_application: Callable[[], Awaitable[None]] | None = None
@@ -44,9 +44,9 @@ class LeaseCalls(Caller):
     async def lease_grant(
         self, ttl: int, *, lease_id: int = 0, timeout: float | None = None, idempotent: bool = False
     ) -> Lease:
-        """Grant a lease of ``ttl`` seconds (the server may give more); id 0: the server chooses.
+        """Grant a lease of at least ``ttl`` seconds. With ID 0, the server chooses the ID.
 
-        ``idempotent``: ask again when the outcome is unknown; a lease that nobody knows ends by itself.
+        With ``idempotent``, retry if the outcome is unknown; a duplicate lease simply expires.
         """
         request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
         answer = await self.call(
@@ -59,7 +59,7 @@ class LeaseCalls(Caller):
         return Lease(answer.ID, answer.TTL)
 
     async def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> None:
-        """End a lease now; its keys are deleted."""
+        """Revoke a lease and delete its keys."""
         request = rpc.LeaseRevokeRequest(ID=lease_id)
         await self.call(
             "/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse.FromString, timeout
@@ -68,7 +68,7 @@ class LeaseCalls(Caller):
     async def lease_time_to_live(
         self, lease_id: int, *, keys: bool = False, timeout: float | None = None
     ) -> LeaseState:
-        """How long a lease still lives, and which keys hang on it."""
+        """Return a lease's remaining TTL and, with ``keys``, the keys attached to it."""
         request = rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
         answer = await self.call(
             "/etcdserverpb.Lease/LeaseTimeToLive",
@@ -80,7 +80,7 @@ class LeaseCalls(Caller):
         return LeaseState(answer.ID, answer.TTL, answer.grantedTTL, tuple(answer.keys))
 
     async def leases(self, *, timeout: float | None = None) -> tuple[int, ...]:
-        """The ids of all leases."""
+        """Return the IDs of all leases."""
         answer = await self.call(
             "/etcdserverpb.Lease/LeaseLeases",
             rpc.LeaseLeasesRequest(),
@@ -91,7 +91,7 @@ class LeaseCalls(Caller):
         return tuple(lease.ID for lease in answer.leases)
 
     async def lease_keep_alive_once(self, lease_id: int, *, timeout: float | None = None) -> int:
-        """Renew a lease; the seconds it now lives, 0 when there is no such lease."""
+        """Renew a lease. Return its new TTL in seconds, or 0 if the lease does not exist."""
         answer: bytes | None = None
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout):
             try:
@@ -124,10 +124,10 @@ class KeepAlive:
     a renewal was sent, so the loss is detected late only if this clock runs slower than the server's.
 
     Args:
-        client: Entered and logged in.
-        lease_id: Which lease.
-        alive_until: On the client's monotonic clock; None: not known, it is renewed at once.
-        on_lost: Called when ``lost`` is set, in the same moment.
+        client: An entered and authenticated client.
+        lease_id: The lease to renew.
+        alive_until: The lease's deadline on the client's monotonic clock. None: unknown, renew immediately.
+        on_lost: Called synchronously when ``lost`` is set.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class KeepAlive:
         self._nurseries = trio.open_nursery()
         self._nursery: trio.Nursery | None = None
         self._on_lost = on_lost
-        self._ttl = 0.0  # 0: renew at once
+        self._ttl = 0.0  # 0: renew immediately
         self.lease_id = lease_id
         self.alive_until = client.world.clock.monotonic() + client.request_timeout
         if alive_until is not None:
@@ -160,7 +160,7 @@ class KeepAlive:
         if self._client.world.clock.monotonic() >= self.alive_until:
             self._lose()
         self._nursery.cancel_scope.cancel()
-        # The body's own error goes on as it is, not in a group.
+        # Let the body's exception propagate unchanged, without an exception group.
         await self._nurseries.__aexit__(None, None, None)
         return False
 
@@ -183,7 +183,7 @@ class KeepAlive:
             self._on_lost()
 
     async def _renew(self) -> bool:
-        """Ask again and again until there is an answer; False when the lease has ended by then."""
+        """Retry the renewal until the server responds. Return False if the lease has expired or is gone."""
         clock = self._client.world.clock
         left = self.alive_until - clock.monotonic()
         patience = max(0.25, left / 4)

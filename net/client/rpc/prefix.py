@@ -1,4 +1,4 @@
-"""The range of all keys that begin alike."""
+"""Key ranges for prefixes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ __all__ = ["prefix_end"]
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The ``range_end`` for all keys that begin with ``prefix``; from-key for the empty one or only 0xff."""
+    """Return the ``range_end`` that selects all keys with ``prefix``.
+
+    For an empty prefix or one of only 0xff bytes, that is a zero byte: the range has no upper bound.
+    """
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"

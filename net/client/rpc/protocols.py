@@ -1,4 +1,4 @@
-"""What leases and watches ask of their client: one call, one stream, the next member."""
+"""The client interface that leases and watches depend on."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Caller"]
 
 
 class Caller:
-    """The part of ``Client`` that its calls are made with."""
+    """The subset of ``RpcClient`` that makes calls, renews tokens and switches endpoints."""
 
     world: World
     request_timeout: float

@@ -1,6 +1,6 @@
-"""When a range is asked for as a stream (``KV.RangeStream``, etcd 3.7), so that its size does not matter.
+"""Decide when to read a range with ``KV.RangeStream`` (etcd 3.7), which has no response size limit.
 
-A member that does not have it answers Unimplemented; then the range is asked for in one piece.
+A member without that RPC returns Unimplemented, and the client falls back to ``KV.Range``.
 """
 
 from __future__ import annotations
@@ -17,6 +17,6 @@ _FEW: Final = 1_000  # keys
 
 
 def may_be_long(request: rpc.RangeRequest) -> bool:
-    """Nothing bounds the answer, and a stream can give it."""
+    """Return whether the response may be large and ``RangeStream`` supports the request."""
     bounded = not request.range_end or request.count_only or 0 < request.limit <= _FEW
     return not bounded and not (request.sort_order or request.sort_target)

@@ -1,4 +1,4 @@
-"""What a server answers to one gRPC call: messages out of bytes, a status out of header fields. No I/O."""
+"""Sans-I/O parsing of a gRPC response: length-prefixed messages, and the status in the header fields."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ __all__ = ["Reply", "framed"]
 
 
 def framed(message: bytes) -> bytes:
-    """A message as it goes over the wire: not compressed, and how long it is."""
+    """Return ``message`` with gRPC's prefix: the uncompressed flag and the length."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 class Reply:
-    """The receiving half of a call; ``code`` is negative until the server has told one."""
+    """The receiving half of a call. ``code`` is negative until the server sends a status."""
 
     __slots__ = ("_whole", "buffer", "code", "messages", "text")
 
     def __init__(self) -> None:
         self.buffer = bytearray()
         self.messages: deque[bytes] = deque()
-        self._whole = 0  # bytes of all messages as they came over the wire
+        self._whole = 0  # wire size of the buffered messages
         self.code = -1
         self.text = ""
 
     def feed(self, data: bytes) -> None:
-        """Take bytes of the answer."""
+        """Parse response bytes into messages."""
         buffer = self.buffer
         buffer += data
         while len(buffer) >= 5:
@@ -43,23 +43,25 @@ class Reply:
             del buffer[:end]
 
     def put(self, message: bytes) -> None:
-        """Take a whole message."""
+        """Append a complete message."""
         self.messages.append(message)
         self._whole += 5 + len(message)
 
     @property
     def unread(self) -> int:
-        """Bytes that wait for a reader; none before a message is whole, because its rest must come."""
+        """The number of buffered bytes; 0 without a complete message, so that flow control admits its
+        rest.
+        """
         return self._whole + len(self.buffer) if self.messages else 0
 
     def take(self) -> bytes:
-        """The first message that nobody has taken yet; there must be one."""
+        """Remove and return the oldest unread message, which must exist."""
         message = self.messages.popleft()
         self._whole -= 5 + len(message)
         return message
 
     def read_fields(self, fields: Iterable[Field]) -> None:
-        """Take what header fields or trailers say about the status."""
+        """Read the status from headers or trailers."""
         for name, value in fields:
             if name == b"grpc-status":
                 self.code = int(value) if value.isdigit() else 2
@@ -69,9 +71,9 @@ class Reply:
                 self.code, self.text = 2, f"unexpected HTTP status {value.decode('ascii', 'replace')}"
 
     def outcome(self) -> TercetError | None:
-        """How the call ended, once the server has ended it; None: well."""
+        """Return the error of a call that the server has ended, or None if it succeeded."""
         if self.code == 0:
             return None
         if self.code < 0:
-            return ConnectionLost("the answer ended without a status")
+            return ConnectionLost("the response ended without a status")
         return rpc_error(self.code, self.text)

@@ -1,8 +1,8 @@
-"""What to do after a call failed: try again, elsewhere, with another token, or give up. No I/O.
+"""The sans-I/O retry policy: retry, switch endpoints, renew the token, or give up.
 
-Whatever drives a call asks here after each failure, so that the client on Trio and the blocking one of the
-command line decide alike. A call that never reached a server is tried elsewhere; so is a read whose outcome
-is unknown, because reading twice is harmless; a write never is (bug zoo retry-non-idempotent).
+The Trio client and the blocking command-line client share this policy. A request that never reached a server
+is retried on another endpoint. So is an idempotent request, such as a read, whose outcome is unknown. Other
+writes are never retried (see the planted bug retry-non-idempotent).
 """
 
 from __future__ import annotations
@@ -17,41 +17,42 @@ from .errors import NotProcessed, RequestTimedOut
 
 __all__ = ["RETRY_SECONDS", "RetryDecision", "RetryState", "too_late", "wants_token"]
 
-#: The pause before another attempt that needs no new token.
+#: The delay before a retry that needs no new token.
 RETRY_SECONDS: Final = 0.05
 INVALID_TOKEN: Final = "etcdserver: invalid auth token"
 NO_NAME: Final = "etcdserver: user name is empty"
 OLD_REVISION: Final = "etcdserver: revision of auth store is old"
 OVERTAKEN_MAX: Final = 100
-LEARNERS_MAX: Final = 3  # asked before it is believed that there is nobody else to ask
+LEARNERS_MAX: Final = 3  # rejections by learners before the client gives up
 
 
 def too_late(path: str) -> RequestTimedOut:
-    """The error of a call that got no answer within its timeout."""
-    return RequestTimedOut(f"no answer to {path.rpartition('/')[2]} in time: do most of the members run?")
+    """Return the error for a call that timed out."""
+    return RequestTimedOut(f"{path.rpartition('/')[2]} timed out; the cluster may have no quorum")
 
 
 def wants_token(refusal: str) -> bool:
-    """Whether a refusal, or its text within another, may be answered with a new token: the old one has run
-    out, was given out before users or roles changed, or there was none yet."""
+    """Return whether an error message says that the token is expired, missing, or older than an auth
+    change.
+    """
     return any(text in refusal for text in (INVALID_TOKEN, NO_NAME, OLD_REVISION))
 
 
 class RetryDecision(NamedTuple):
-    """What follows from a failure. ``leave``: this connection is no good; then raise it, or try again."""
+    """The reaction to a failure. ``leave``: switch endpoints. ``give_up``: raise instead of retrying."""
 
     leave: bool = False
     give_up: bool = False
-    log_in: bool = False  # again, and then at once
+    log_in: bool = False  # renew the token and retry immediately
 
 
 class RetryState:
-    """One call's request, and how its last attempt failed; None: it was never sent.
+    """The retry state of one call. ``last`` is the latest attempt's error, or None if nothing was sent.
 
     Args:
-        path: Service and method.
-        message: The request's bytes.
-        idempotent: Doing it twice is harmless.
+        path: The gRPC service and method.
+        message: The serialized request.
+        idempotent: Whether the request is safe to apply twice.
     """
 
     __slots__ = ("_before", "_idempotent", "_learners", "_overtaken", "_renewed", "last", "message", "path")
@@ -62,17 +63,19 @@ class RetryState:
         self.last: TercetError | None = None
         self._idempotent = idempotent
         self._before: TercetError | None = None
-        self._renewed = False  # the token was, once
-        self._learners = 0  # how often a learner was asked what it may not do
-        self._overtaken = 0  # times that a change of users or roles came between asking and doing
+        self._renewed = False  # the token is renewed at most once
+        self._learners = 0  # rejections by learners
+        self._overtaken = 0  # auth changes between sending the request and applying it
 
     def begin(self) -> None:
-        """It is about to be sent: from now on its outcome is unknown."""
+        """Record that the request is about to be sent, which makes its outcome unknown."""
         self._before, self.last = self.last, too_late(self.path)
 
     def judge(self, error: TercetError, has_token: bool, has_login: bool = False) -> RetryDecision:
-        """What follows from ``error``; ``has_token`` when one went with the call, ``has_login`` when
-        one can be had by a name."""
+        """Decide how to react to ``error``.
+
+        ``has_token``: the request carried a token. ``has_login``: the client has credentials.
+        """
         if isinstance(error, NotProcessed):
             self.last = self._before or error
             return RetryDecision(leave=True)
@@ -86,9 +89,9 @@ class RetryState:
                 return RetryDecision(log_in=True)
         self.last = error
         lost = not isinstance(error, RpcError) or error.code == Code.UNAVAILABLE
-        if error == NOT_SUPPORTED_FOR_LEARNER:  # it has looked at nothing, and others may serve this
+        if error == NOT_SUPPORTED_FOR_LEARNER:  # it was not processed, and a voter can serve it
             self._learners += 1
             return RetryDecision(leave=True, give_up=self._learners > LEARNERS_MAX)
-        # etcd answers reads so that an election has overtaken.
+        # etcd fails a read with LEADER_CHANGED if an election happens while it waits.
         passing = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
         return RetryDecision(leave=lost, give_up=not (lost and self._idempotent and passing))

@@ -1,7 +1,8 @@
-"""What goes into and comes out of the client's calls: frozen values, and their protobuf forms.
+"""Immutable request and result types of the low-level client, and their protobuf conversions.
 
-Operations (``Put``, ``Get``, ``Delete``, ``Txn``, ``Compare``) become requests with ``request``; answers are
-read with the functions at the end. Revisions, leases and versions are etcd's int64; keys and values bytes.
+Operations (``Put``, ``Get``, ``Delete``, ``Txn``, ``Compare``) convert to protobuf with ``request``. The
+functions at the end convert responses. Revisions, lease IDs and versions are int64, as in etcd; keys and
+values are bytes.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ __all__ = [
 
 
 class Header(msgspec.Struct, frozen=True):
-    """Who answered, at which revision and Raft term."""
+    """A response header: the responding member, its revision and its Raft term."""
 
     cluster_id: int
     member_id: int
@@ -62,16 +63,19 @@ class KeyValue(msgspec.Struct, frozen=True):
 
 
 class Event(msgspec.Struct, frozen=True):
-    """One change. ``kind`` is "put" or "delete"; of a deletion ``kv`` has only key and mod_revision."""
+    """One change. ``kind`` is "put" or "delete". For a deletion, ``kv`` has only key and mod_revision."""
 
     kind: str
     kv: KeyValue
-    prev: KeyValue | None  # only when asked for, and there was one
+    prev: KeyValue | None  # only with ``prev_kv``, and if the key existed
 
 
 class WatchBatch(msgspec.Struct, frozen=True):
-    """What a watch tells at once; ``events`` is empty in a progress notification, which promises that
-    everything up to ``revision`` has been told."""
+    """The events of one watch response.
+
+    ``events`` is empty in a progress notification, which guarantees that all events up to ``revision`` have
+    been delivered.
+    """
 
     revision: int
     events: tuple[Event, ...]
@@ -89,7 +93,7 @@ class PutResult(msgspec.Struct, frozen=True):
 class GetResult(msgspec.Struct, frozen=True):
     header: Header
     kvs: tuple[KeyValue, ...]
-    count: int  # keys in the range, whatever the limit
+    count: int  # keys in the range, regardless of the limit
     more: bool
 
 
@@ -116,7 +120,7 @@ class Lease(msgspec.Struct, frozen=True):
 
 
 class LeaseState(msgspec.Struct, frozen=True):
-    """``ttl``: seconds left, -1 when there is no such lease."""
+    """The state of a lease. ``ttl`` is the remaining seconds, or -1 if the lease does not exist."""
 
     id: int
     ttl: int
@@ -133,7 +137,7 @@ class Member(msgspec.Struct, frozen=True):
 
 
 class Status(msgspec.Struct, frozen=True):
-    """The answering member's own view."""
+    """The status that one member reports."""
 
     header: Header
     version: str
@@ -178,7 +182,11 @@ class Put(msgspec.Struct, frozen=True):
 
 
 class Get(msgspec.Struct, frozen=True):
-    """``range_end``: b"" one key, b"\\0" from the key on, else exclusive. limit 0: all, revision 0: now."""
+    """A range read.
+
+    ``range_end`` is exclusive; b"" selects one key, and b"\\0" all keys from ``key`` on. ``limit`` 0 means no
+    limit, and ``revision`` 0 the latest revision.
+    """
 
     key: bytes
     range_end: bytes = b""
@@ -189,10 +197,10 @@ class Get(msgspec.Struct, frozen=True):
     count_only: bool = False
     sort_order: str = ""  # ascend or descend
     sort_target: str = "key"  # key, version, create, mod or value
-    max_create_revision: int = 0  # only keys created up to then; 0: all
-    min_create_revision: int = 0  # ... from then on
-    min_mod_revision: int = 0  # only keys last changed from then on
-    max_mod_revision: int = 0  # ... up to then; 0: all
+    max_create_revision: int = 0  # these four filters are inclusive bounds; 0: no bound
+    min_create_revision: int = 0
+    min_mod_revision: int = 0
+    max_mod_revision: int = 0
 
     def request(self) -> rpc.RangeRequest:
         return rpc.RangeRequest(
@@ -222,7 +230,7 @@ class Delete(msgspec.Struct, frozen=True):
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """One condition of a transaction; made by the class methods. ``relation``: one of = != > <."""
+    """One condition of a transaction, built by the class methods. ``relation`` is =, !=, > or <."""
 
     field: str
     key: bytes
@@ -232,12 +240,12 @@ class Compare(msgspec.Struct, frozen=True):
 
     @classmethod
     def value(cls, key: bytes, relation: str, wanted: bytes, range_end: bytes = b"") -> Compare:
-        """False while the key does not exist, whatever the relation."""
+        """Compare the value. If the key does not exist, every relation is false."""
         return cls("value", key, relation, wanted, range_end)
 
     @classmethod
     def version(cls, key: bytes, relation: str, wanted: int, range_end: bytes = b"") -> Compare:
-        """Version 0: the key does not exist."""
+        """Compare the version, which is 0 if the key does not exist."""
         return cls("version", key, relation, wanted, range_end)
 
     @classmethod
@@ -279,7 +287,7 @@ _COMPARE_TARGETS: Final = {
 
 
 class Txn(msgspec.Struct, frozen=True):
-    """All compares hold: ``success``, else ``failure``; may be an operation of another transaction."""
+    """A transaction: ``success`` runs if all comparisons are true, else ``failure``. May be nested."""
 
     compares: tuple[Compare, ...] = ()
     success: tuple[Operation, ...] = ()

@@ -36,7 +36,7 @@ PATH = "/etcdserverpb.Watch/Watch"
 RETRY_SECONDS = 0.1
 #: An idle watch with ``track_progress`` requests a progress notification at this interval.
 PROGRESS_SECONDS: Final = 5.0
-_RENEWALS_MAX = 5  # of the token, before a refusal for want of one is believed
+_RENEWALS_MAX = 5  # token renewals before an auth error is raised
 
 
 def orders_requested_progress(version: str) -> bool:
@@ -56,7 +56,7 @@ class Watch:
     """One watch on its own stream; a context manager and an iterator over ``WatchBatch``.
 
     ``next_revision`` is the resume revision: every earlier event has been delivered. One task at a time may
-    call ``receive``. See ``Client.watch`` for the arguments.
+    call ``receive``. See ``RpcClient.watch`` for the arguments.
     """
 
     def __init__(
@@ -173,7 +173,7 @@ class Watch:
         return await call.receive()
 
     async def _again(self) -> None:
-        """Give up the stream and pause before the next one."""
+        """Close the stream and pause before reconnecting."""
         if self._call is not None:
             self._end()
             self._client.rotate()
@@ -218,7 +218,7 @@ class Watch:
         try:
             call = self._connection.start(PATH, (("hasleader", "true"), *self._client.metadata))
         except NotProcessed:
-            self._client.rotate()  # it is full, and stays so for as long as its other watches do
+            self._client.rotate()  # the connection is at its stream limit until other watches end
             raise
         self._call = call
         self._fragments.clear()

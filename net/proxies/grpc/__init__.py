@@ -1,1 +1,3 @@
-"""``tercet grpc-proxy``: a gRPC server that hands every call on to a cluster, perhaps under a namespace."""
+"""``tercet grpc-proxy``: a gRPC server that forwards every call to a cluster, optionally under a
+namespace.
+"""

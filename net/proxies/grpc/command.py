@@ -1,4 +1,4 @@
-"""``tercet grpc-proxy start``: the proxy as a process of its own, with etcd's flags."""
+"""``tercet grpc-proxy start``: the standalone gRPC proxy, with etcd's flags."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from .server import ProxyConfig, run_proxy
 __all__ = ["grpc_proxy"]
 
 _HOME = "127.0.0.1:23790"
-#: Flags of etcd's that would promise what is not done here.
+#: etcd flags that are rejected because their guarantees are not implemented.
 _REFUSED = ("experimental_leasing_prefix", "experimental_serializable_ordering")
 
 
@@ -51,31 +51,33 @@ def _number(name: str, default: int, shown: str) -> Any:
 
 _OPTIONS = (
     _text("listen-addr", _HOME, "listen address"),
-    _text("endpoints", "127.0.0.1:2379", "comma separated members"),
-    _text("namespace", "", "prefix of all keys: clients see what lies behind it as a cluster of their own"),
-    _text("advertise-client-url", _HOME, "what the list of members names: the proxy; empty: the members"),
-    _text("metrics-addr", "", "one more address for /metrics and /health, a URL"),
-    _text("cert", "", "certificate shown to the members; its common name must be empty"),
-    _text("key", "", "its key"),
-    _text("cacert", "", "authorities that members are checked by"),
-    _switch("insecure-skip-tls-verify", "do not check who the members are"),
-    _text("cert-file", "", "certificate shown to clients"),
-    _text("key-file", "", "its key"),
-    _text("trusted-ca-file", "", "authorities that clients are checked by"),
-    _text("client-crl-file", "", "revoked certificates of clients"),
-    _text("listen-cipher-suites", "", "TLS cipher suites towards clients, by Go's names"),
-    _switch("auto-tls", "TLS for clients with a self-made certificate"),
-    _text("data-dir", "default.proxy", "folder of that certificate"),
-    _number("max-send-bytes", 1_572_864, "largest message to a member"),
-    _number("max-recv-bytes", 2**31 - 1, "largest message of a member"),
-    _number("max-concurrent-streams", 2**32 - 1, "most open calls of one client"),
-    _text("discovery-srv", "", "DNS domain that names the members"),
+    _text("endpoints", "127.0.0.1:2379", "comma-separated member endpoints"),
+    _text("namespace", "", "prefix added to all keys; clients see only the keys under it"),
+    _text("advertise-client-url", _HOME, "URL to return in the member list; empty: the cluster's members"),
+    _text("metrics-addr", "", "additional URL that serves /metrics and /health"),
+    _text("cert", "", "client certificate for the members; its common name must be empty"),
+    _text("key", "", "private key for --cert"),
+    _text("cacert", "", "CA file for verifying the members"),
+    _switch("insecure-skip-tls-verify", "skip verification of the members' certificates (insecure)"),
+    _text("cert-file", "", "server certificate presented to clients"),
+    _text("key-file", "", "private key for --cert-file"),
+    _text("trusted-ca-file", "", "CA file for verifying client certificates"),
+    _text("client-crl-file", "", "revocation list for client certificates"),
+    _text("listen-cipher-suites", "", "TLS cipher suites for client connections (Go names)"),
+    _switch("auto-tls", "serve TLS with a self-signed certificate, which clients cannot verify"),
+    _text("data-dir", "default.proxy", "directory for the --auto-tls certificate"),
+    _number("max-send-bytes", 1_572_864, "maximum size of a message sent to a member"),
+    _number("max-recv-bytes", 2**31 - 1, "maximum size of a message received from a member"),
+    _number("max-concurrent-streams", 2**32 - 1, "maximum concurrent streams per client"),
+    _text("discovery-srv", "", "DNS domain for SRV discovery"),
     _text("discovery-srv-name", "", "service name to query when using DNS discovery"),
-    _switch("insecure-discovery", "accept members that do not prove the domain"),
-    _switch("debug", "log more"),
-    _switch("enable-pprof", "no effect: there are no Go profiles here"),
-    _text("resolver-prefix", "", "where this proxy and others keep entries, so that clients are told of all"),
-    _number("resolver-ttl", 0, "seconds until the others forget this one when it has died"),
+    _switch("insecure-discovery", "accept discovered endpoints without TLS verification (insecure)"),
+    _switch("debug", "enable debug logging"),
+    _switch("enable-pprof", "accepted for compatibility; has no effect"),
+    _text(
+        "resolver-prefix", "", "key prefix under which proxies register, so that clients discover all of them"
+    ),
+    _number("resolver-ttl", 0, "TTL of this proxy's registration, in seconds"),
     _text("experimental-leasing-prefix", "", "not supported"),
     _switch("experimental-serializable-ordering", "not supported"),
 )
@@ -84,9 +86,9 @@ _OPTIONS = (
 @click.command(no_args_is_help=True)
 @click.argument("action", type=click.Choice(["start"]))
 def grpc_proxy(action: str, **given: Any) -> None:
-    """Hand every call on to a cluster, and its answer back.
+    """Forward gRPC calls to a cluster.
 
-    Flags may stand on either side of the word "start".
+    Flags may come before or after "start".
     """
     for name in _REFUSED:
         if given[name]:
@@ -107,7 +109,7 @@ for _option in _OPTIONS:
 
 
 def _configure(given: dict[str, Any]) -> ProxyConfig:
-    """Raises ``ValueError``: an address, a certificate or a suite cannot be used."""
+    """Build the configuration. Raises ``ValueError`` for an invalid address, certificate or cipher suite."""
     suites = given["listen_cipher_suites"]
     server = TlsSettings(
         cert_file=given["cert_file"],
@@ -152,7 +154,7 @@ def _configure(given: dict[str, Any]) -> ProxyConfig:
 
 
 async def _serve(world: World, config: ProxyConfig, given: dict[str, Any]) -> None:
-    """Run until a signal."""
+    """Run the proxy until SIGTERM or SIGINT."""
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
         ProcessCollector(registry=metrics.registry)

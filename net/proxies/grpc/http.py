@@ -1,4 +1,4 @@
-"""What a proxy tells over HTTP: its metrics, and whether the cluster behind it answers."""
+"""The HTTP endpoints of the gRPC proxy: metrics and cluster health."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _HEALTH_KEY: Final = b"a"
 
 
 class ProxyHandler:
-    """The pages of a proxy (``net.server.http.handlers.Router``)."""
+    """The proxy's HTTP handler (a ``net.server.http.handlers.Router``)."""
 
     gateway: Final = None
 
@@ -29,7 +29,7 @@ class ProxyHandler:
         self.config = config
 
     async def answer(self, world: World, request: Request) -> Response:
-        """The response to a request; etcd 3.5 has the same pages under ``/proxy``, too."""
+        """Handle a request. As in etcd 3.5, the endpoints also exist under ``/proxy``."""
         path = request.path.removeprefix("/proxy")
         if path == "/metrics" and (page := await metrics_page(world)):
             return page
@@ -42,7 +42,7 @@ class ProxyHandler:
         return plain_error(404, "404 page not found")
 
     async def _is_healthy(self) -> bool:
-        """A linearizable read goes through; one that is refused for want of rights went through, too."""
+        """Return whether a linearizable read succeeds. A permission error also counts as healthy."""
         try:
             await self._client.get(_HEALTH_KEY, timeout=HEALTH_SECONDS)
         except RpcError as error:

@@ -1,8 +1,8 @@
-"""A namespace: every key gets a prefix on its way to the cluster, and loses it on its way back.
+"""Key namespaces: add a prefix to every key in requests, and strip it from responses.
 
-Clients of the proxy see a cluster of their own: whatever they ask for lies behind the prefix, "all keys" are
-all keys behind it, and no answer names a key with it. Locks and elections are keys, too. What is about the
-whole store (compaction, snapshots, hashes) or about users is passed on as it is.
+Clients of the proxy see only the keys under the prefix, and "all keys" means all keys under it. This includes
+locks and elections. Store-wide requests (compaction, snapshots, hashes) and auth requests are forwarded
+unchanged.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from tercet.net.client.rpc.prefix import prefix_end
 __all__ = ["Namespace"]
 
 _FROM_KEY: Final = b"\0"
-#: Changes one message in place.
+#: Modifies a message in place.
 _Change: TypeAlias = Callable[[Any], None]
 
 
 class Namespace:
-    """The messages of one namespace.
+    """Rewrites messages for one namespace.
 
     Args:
-        prefix: in front of all keys; not empty.
+        prefix: the non-empty key prefix.
     """
 
     def __init__(self, prefix: bytes) -> None:
@@ -62,11 +62,11 @@ class Namespace:
         }
 
     def request(self, path: str, message: bytes) -> bytes:
-        """A client's request as the cluster gets it. Raises ``RpcError`` for what has no key."""
+        """Add the prefix to the keys of a request. Raises ``RpcError`` if a required key is empty."""
         return self._changed(self._outward.get(path), METHODS[path].request, message)
 
     def response(self, path: str, message: bytes) -> bytes:
-        """The cluster's response as the client gets it."""
+        """Strip the prefix from the keys of a response."""
         return self._changed(self._homeward.get(path), METHODS[path].response, message)
 
     @staticmethod
@@ -77,7 +77,7 @@ class Namespace:
         change(parsed)
         return parsed.SerializeToString()
 
-    # ---- to the cluster
+    # ---- requests
 
     def _add(self, message: Any, *fields: str) -> None:
         for field in fields:
@@ -116,7 +116,7 @@ class Namespace:
         if request.HasField("create_request"):
             self._enter_interval(request.create_request)
 
-    # ---- back to the client
+    # ---- responses
 
     def _strip(self, message: Any, *fields: str) -> None:
         for field in fields:

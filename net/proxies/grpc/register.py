@@ -1,7 +1,7 @@
-"""Proxies that know each other: each keeps an entry in the cluster, and tells clients of all that have one.
+"""Proxy registration: each proxy registers in the cluster and lists all registered proxies to its clients.
 
-The entries are those of etcd's proxies, so both kinds can stand side by side: ``PREFIX/ADDRESS`` holds the
-address and a name, under a lease that its owner keeps alive.
+The format matches etcd's proxy, so both can run side by side: ``PREFIX/ADDRESS`` holds the address and a
+name, under a lease that the proxy keeps alive.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RETRY_SECONDS: Final = 1.0
 
 
 class _Entry(msgspec.Struct):
-    """What an entry holds, as etcd's ``clientv3/naming`` writes it."""
+    """A registration, in the format of etcd's ``clientv3/naming``."""
 
     Op: int = 0
     Addr: str = ""
@@ -36,13 +36,13 @@ class _Metadata(msgspec.Struct):
 
 
 class ProxyRegistry:
-    """The proxies behind one prefix.
+    """The proxies registered under one prefix.
 
     Args:
-        client: entered.
-        prefix: of their entries.
-        own: what clients are told of this proxy; it has one client URL.
-        ttl: seconds until the others forget a proxy that has died; >= 1.
+        client: an open client.
+        prefix: the key prefix of the registrations.
+        own: this proxy as clients see it, with one client URL.
+        ttl: the lease TTL of the registration in seconds; >= 1.
     """
 
     def __init__(self, client: RpcClient, prefix: bytes, own: rpc.Member, ttl: int) -> None:
@@ -53,19 +53,19 @@ class ProxyRegistry:
         self.members = [own]
 
     async def run(self) -> None:
-        """Be one of them, and follow the others, until cancelled."""
+        """Register this proxy and watch the others until canceled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._again_and_again, self._stay)
             nursery.start_soon(self._again_and_again, self._follow)
 
     async def _again_and_again(self, work: Callable[[], Awaitable[None]]) -> None:
-        """A cluster that refuses is no reason to stop serving."""
+        """Run ``work`` forever, retrying after errors so that the proxy keeps serving."""
         world: World = self._client.world
         while True:
             try:
                 await work()
             except TercetError as problem:
-                world.probe.log("warn", "failed to keep up with other proxies", error=str(problem))
+                world.probe.log("warn", "failed to register or watch proxies", error=str(problem))
                 await world.clock.sleep(RETRY_SECONDS)
 
     async def _stay(self) -> None:
@@ -83,7 +83,7 @@ class ProxyRegistry:
 
 
 def _read(value: bytes) -> rpc.Member | None:
-    """The proxy of an entry; None when the entry is none of a proxy's."""
+    """Decode a registration; return None if it is invalid."""
     try:
         entry = msgspec.json.decode(value, type=_Entry)
         name = msgspec.json.decode(entry.Metadata or "{}", type=_Metadata).name

@@ -1,9 +1,8 @@
-"""Handing calls on: what a client asks of the proxy, the proxy asks of the cluster, message by message.
+"""Forward gRPC calls to the cluster, message by message.
 
-Each call of a client is one call on the proxy's connection to an endpoint, with the client's metadata, so
-tokens, deadlines and ``hasleader`` mean what they mean to a member. A call that an endpoint has not looked at
-is asked of the next one; any other failure is the client's to judge. Nothing is cached, and nothing that
-several clients ask is asked once: an answer is the cluster's, of now.
+Each client call becomes one upstream call with the client's metadata, so tokens, deadlines and ``hasleader``
+behave as on a member. A call that an endpoint has not processed is retried on the next one; any other failure
+goes to the client. Nothing is cached or coalesced, so every response comes fresh from the cluster.
 """
 
 from __future__ import annotations
@@ -28,32 +27,31 @@ from .namespace import Namespace
 
 __all__ = ["Relay", "RelayLimits"]
 
-CONNECT_SECONDS: Final = 5.0  # for an endpoint that takes connections
+CONNECT_SECONDS: Final = 5.0  # timeout for finding a reachable endpoint
 MEMBER_LIST: Final = "/etcdserverpb.Cluster/MemberList"
-#: Not offered, as by etcd's proxy: clients ask for the range in one piece then.
+#: Not offered, as in etcd's proxy; clients fall back to a unary Range.
 RANGE_STREAM: Final = "/etcdserverpb.KV/RangeStream"
 _UNREACHABLE: Final = RpcRejected(Status.UNAVAILABLE, "all endpoints failed: no connection to the cluster")
 _LOST: Final = RpcUnknown(Status.UNAVAILABLE, "transport is closing")
-#: Of a request's metadata, what belongs to the connection it came on.
+#: Hop-by-hop metadata, which is not forwarded.
 _NOT_PASSED_ON: Final = frozenset({"user-agent", "te", "grpc-accept-encoding", "grpc-encoding"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayLimits:
-    """Bytes of one message."""
+    """Maximum message sizes in bytes."""
 
     send_bytes: int = 1_572_864  # to the cluster
-    receive_bytes: int = 2**31 - 1  # from it
+    receive_bytes: int = 2**31 - 1  # from the cluster
 
 
 class Relay:
-    """The methods of a proxy (``net.server.call.Methods``).
+    """The gRPC methods of a proxy (``net.server.call.Methods``).
 
     Args:
-        client: connects to the cluster; must be entered while calls are served.
-        namespace: None: keys are passed on as they are.
-        members: what who asks for the members is told: the proxy itself, perhaps with others. None: the
-            cluster's are.
+        client: the connection to the cluster; must be open while calls are served.
+        namespace: None forwards keys unchanged.
+        members: returns the proxies to list in MemberList responses. None forwards MemberList to the cluster.
     """
 
     def __init__(
@@ -77,7 +75,7 @@ class Relay:
             streams[MEMBER_LIST] = partial(_tell, members)
         self.stream: Mapping[str, StreamHandler] = streams
 
-    # ---- one request, one answer
+    # ---- unary calls
 
     async def _ask(self, method: Method, call: StreamCall) -> None:
         request = self._outward(method, await call.receive() or b"")
@@ -138,7 +136,7 @@ class Relay:
             scope.cancel()
 
     async def _send_responses(self, method: Method, call: StreamCall, upstream: Call) -> None:
-        """As fast as the client reads: the endpoint holds back what it has not taken, but for a window."""
+        """Forward responses at the client's pace. Flow control limits the buffering to one window."""
         while True:
             try:
                 message = await upstream.receive()
@@ -150,7 +148,7 @@ class Relay:
                 return
             await call.send(self._homeward(method, message))
 
-    # ---- what both need
+    # ---- shared helpers
 
     async def _connect(self) -> GrpcChannel:
         connection: GrpcChannel | None = None
@@ -174,7 +172,7 @@ class Relay:
 
 
 async def _tell(members: Callable[[], Sequence[rpc.Member]], call: StreamCall) -> None:
-    """Proxies are whom this client should talk to."""
+    """Respond to MemberList with the proxies instead of the cluster's members."""
     await call.receive()
     await call.send(rpc.MemberListResponse(members=members()).SerializeToString())
 

@@ -1,4 +1,4 @@
-"""A proxy as it runs: its port, its connection to the cluster, its pages."""
+"""Run the gRPC proxy: its listeners, its cluster connection and its HTTP endpoints."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ __all__ = ["ProxyConfig", "RunningProxy", "run_proxy"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProxyConfig:
-    """What one proxy needs to know."""
+    """The configuration of a gRPC proxy."""
 
     endpoints: tuple[str, ...]  # of the cluster; at least one
-    tls: ClientTls | None = None  # towards the cluster; None: as the endpoints say
+    tls: ClientTls | None = None  # for the cluster; None: decided by the endpoint URLs
     namespace: bytes = b""
-    own: rpc.Member | None = None  # what clients are told instead of the members; None: they are told those
-    resolver_prefix: bytes = b""  # of the entries of proxies that tell of each other; b"": this one is alone
-    resolver_ttl: int = 0  # seconds until the others forget this one when it dies
+    own: rpc.Member | None = None  # listed instead of the members; None: list the members
+    resolver_prefix: bytes = b""  # key prefix for proxy registration; b"": do not register
+    resolver_ttl: int = 0  # TTL of the registration in seconds
     limits: RelayLimits = field(default_factory=RelayLimits)
-    #: The proxy's own port: client and metrics URLs, certificates, the bound of streams.
+    #: The proxy's listener settings: client and metrics URLs, certificates and the stream limit.
     front: MemberConfig = field(default_factory=MemberConfig)
 
 
 @dataclass(frozen=True, slots=True)
 class RunningProxy:
-    """A proxy that runs, as ``run_proxy`` tells its starter; addresses are ``host:port``."""
+    """The ``task_status`` value of ``run_proxy``. Addresses are ``host:port``."""
 
     address: str
     metrics_addresses: tuple[str, ...]
@@ -55,12 +55,12 @@ async def run_proxy(
     *,
     task_status: trio.TaskStatus[RunningProxy] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Run a proxy until cancelled.
+    """Run a proxy until canceled.
 
     Raises:
-        OSError: an address cannot be listened on.
-        TlsError: certificates cannot be used. The cluster takes the common name of the proxy's for a user,
-            whoever the proxy asks for, so it must be empty.
+        OSError: a listen address cannot be bound.
+        TlsError: a certificate is unusable. The proxy's client certificate must have an empty common name,
+            because the cluster would treat that name as the user of every forwarded request.
     """
     _check_common_name(world, config.tls)
     front_config = with_own_certificates(world, replace(config.front, listen_peer_urls=()))
@@ -98,7 +98,7 @@ async def run_proxy(
 def _members(
     config: ProxyConfig, client: RpcClient, nursery: trio.Nursery
 ) -> Callable[[], Sequence[rpc.Member]] | None:
-    """See ``Relay``; ``nursery`` keeps this proxy among its neighbours, if it shall have any."""
+    """Return the ``members`` argument of ``Relay``; start the registration in ``nursery`` if configured."""
     own = config.own
     if own is None:
         return None
@@ -117,6 +117,6 @@ def _check_common_name(world: World, tls: ClientTls | None) -> None:
     except OSError as problem:
         raise TlsError(f"open {tls.cert_file}: {(problem.strerror or str(problem)).lower()}") from None
     except ValueError as problem:
-        raise TlsError(f"{tls.cert_file} is no certificate: {problem}") from None
+        raise TlsError(f"{tls.cert_file} is not a valid certificate: {problem}") from None
     if name:
         raise TlsError(f"cert has non empty Common Name ({name})")

@@ -1,1 +1,1 @@
-"""etcd's proxy mode: API 2 without data of its own, passed on to a cluster."""
+"""etcd's proxy mode: a stateless process that forwards v2 API requests to a cluster."""

@@ -1,7 +1,7 @@
-"""Where the members are: asked at their peer URLs again and again, and remembered in the data directory.
+"""Track the cluster's members by polling their peer URLs, and persist those URLs in the data directory.
 
-Members come and go while a proxy runs, so what the flags say is only its beginning. Each answer of
-``/members`` is kept in ``proxy/cluster`` as etcd keeps it: a proxy that starts again asks there.
+Membership can change while a proxy runs, so the flags give only the initial peers. As in etcd, the result of
+``/members`` is stored in ``proxy/cluster`` and used after a restart.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ...world import World
 
 __all__ = ["Endpoints", "known_peers"]
 
-#: Between two looks while no member is known.
+#: The refresh interval while no member is known.
 IMPATIENT_SECONDS: Final = 1.0
 
 
@@ -30,10 +30,10 @@ class _Kept(msgspec.Struct):
 
 
 def known_peers(world: World, data_dir: str) -> tuple[str, ...]:
-    """The peer URLs that a proxy has left in its data directory; () when it leaves none.
+    """Return the peer URLs stored in the data directory; () if there are none.
 
     Raises:
-        ValueError: the file is none of a proxy's.
+        ValueError: the file is invalid.
     """
     path = _path(data_dir)
     if not world.disk.exists(path):
@@ -41,9 +41,7 @@ def known_peers(world: World, data_dir: str) -> tuple[str, ...]:
     try:
         return tuple(msgspec.json.decode(world.disk.read(path), type=_Kept).PeerURLs)
     except msgspec.MsgspecError as problem:
-        raise ValueError(
-            f"{path} cannot be read ({problem}): remove it, and give --initial-cluster"
-        ) from None
+        raise ValueError(f"{path} cannot be read ({problem}): remove it and pass --initial-cluster") from None
 
 
 def _path(data_dir: str) -> str:
@@ -54,7 +52,7 @@ class Endpoints:
     """The client URLs of a cluster's members.
 
     Args:
-        peers: peer URLs that lead to the cluster.
+        peers: the initial peer URLs.
     """
 
     def __init__(self, world: World, config: MemberConfig, peers: Iterable[str]) -> None:
@@ -64,29 +62,30 @@ class Endpoints:
         self._dialer = Dialer(world, peer_client_tls(config.peer_tls))
         self._peers = tuple(peers)
         self._urls: list[str] = []
-        self._failed: dict[str, float] = {}  # url -> until when others are asked first
+        self._failed: dict[str, float] = {}  # url -> time until which it is tried last
 
     def in_turn(self) -> list[str]:
-        """All of them, in the order in which they should be asked: those that failed lately come last.
+        """Return all URLs in the order to try, with recently failed ones last.
 
-        It stays the same while they answer, so that a client does not see an older state than before.
+        The order is stable while the members respond, so that a client does not read an older state than
+        before.
         """
         now = self._world.clock.monotonic()
         return sorted(self._urls, key=lambda url: self._failed.get(url, 0.0) > now)
 
     def failed(self, url: str) -> None:
-        """This one has not answered."""
+        """Record that ``url`` did not respond."""
         self._failed[url] = self._world.clock.monotonic() + self._mode.failure_wait
 
     async def run(self) -> None:
-        """Keep up with the cluster until cancelled."""
+        """Refresh the endpoints periodically until canceled."""
         while True:
             interval = self._mode.refresh_interval
             await self._world.clock.sleep(interval if self._urls else min(interval, IMPATIENT_SECONDS))
             await self.refresh()
 
     async def refresh(self) -> None:
-        """Ask who is there now; when nobody answers, what was known stays."""
+        """Fetch the current members. If no peer responds, keep the known endpoints."""
         answer = await ask_members(self._world, self._dialer, self._peers)
         log = self._world.probe.log
         if answer is None:

@@ -1,4 +1,4 @@
-"""What a proxy of API 2 does with a request: hands it to a member, and the member's answer back."""
+"""The v2 proxy's HTTP handler: forward each request to a member and relay the response."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from .upstream import Upstream, Upstreams
 
 __all__ = ["V2ProxyHandler"]
 
-#: A body whose length is known to be below is handed on in one piece.
+#: A body with a known length up to this size is buffered instead of streamed.
 WHOLE_BYTES: Final = 256 * 1024
-#: Headers that belong to one connection, and those that are written anew.
+#: Hop-by-hop headers, and headers that the proxy regenerates.
 _OF_A_CONNECTION: Final = frozenset(
     {"connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailers",
      "transfer-encoding", "upgrade", "content-length", "date", "expect"}
 )  # fmt: skip
-#: What may be asked twice. Nobody recognises a repeated write.
+#: Methods that are safe to retry. Members do not deduplicate writes.
 _HARMLESS: Final = ("GET", "HEAD", "OPTIONS")
 
 
 class V2ProxyHandler:
-    """The pages of a proxy (``net.server.http.handlers.Router``)."""
+    """The proxy's HTTP handler (a ``net.server.http.handlers.Router``)."""
 
     gateway: Final = None
 
@@ -50,7 +50,7 @@ class V2ProxyHandler:
         self._upstreams = upstreams
 
     async def answer(self, world: World, request: Request) -> Response:
-        """The response to a request."""
+        """Handle a request."""
         if request.path == "/metrics" and (page := await metrics_page(world)):
             return page
         if request.method == "OPTIONS" and self.config.proxy.mode == "on":
@@ -88,7 +88,7 @@ class V2ProxyHandler:
                 )
                 world.probe.log("warn", "failed to direct request", endpoint=url, error=str(problem))
                 if asked and method not in _HARMLESS:
-                    text = f"{url} did not answer: the request may have been done"
+                    text = f"{url} did not respond: the request may have been applied"
                     return self._drop(world, request, 502, "failed_getting_response", text)
                 continue
             world.probe.count("etcd_proxy_handled_total", method=method, code=str(answer.status))
@@ -107,7 +107,7 @@ class V2ProxyHandler:
         return cors_headers(self.config.cors, request.headers.get("origin", ""))
 
     async def _ask(self, upstream: Upstream, request: Request) -> Response:
-        """The member's answer. Raises ``OSError``: there is none, and the connection is closed."""
+        """Return the member's response. On failure, close the connection and raise ``OSError``."""
         try:
             headers = _outward(request, upstream)
             head = await upstream.ask(request.method, request.target, headers, request.body)
@@ -125,7 +125,7 @@ class V2ProxyHandler:
         return Response(head.status_code, headers, b"".join(parts))
 
     def _long_answer(self, upstream: Upstream, status: int, headers: Headers) -> Response:
-        """An answer that comes bit by bit, however late: a watch, or a large directory."""
+        """Stream a response of unbounded duration, such as a watch or a large directory."""
         whole = False
 
         async def produce(write: Callable[[bytes], Awaitable[None]]) -> None:
@@ -144,9 +144,9 @@ class V2ProxyHandler:
 
 
 def _outward(request: Request, upstream: Upstream) -> Headers:
-    """The headers of a request as the member gets them."""
+    """Return the request headers to send to the member."""
     kept = [(name, value) for name, value in request.headers.items() if name not in _OF_A_CONNECTION]
-    if "host" not in request.headers:  # HTTP/1.0 does without, and the member is asked by HTTP/1.1
+    if "host" not in request.headers:  # optional in HTTP/1.0, but required upstream in HTTP/1.1
         kept.append(("Host", read_url(upstream.url).authority))
     client = request.remote.rpartition(":")[0].strip("[]")
     before = request.headers.get("x-forwarded-for")
@@ -158,13 +158,13 @@ def _outward(request: Request, upstream: Upstream) -> Headers:
 
 
 def _homeward(head: h11.Response) -> Headers:
-    """The headers of an answer as the client gets them."""
+    """Return the response headers to send to the client."""
     pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in head.headers.raw_items()]
     return [pair for pair in pairs if pair[0].lower() not in _OF_A_CONNECTION]
 
 
 def _length(head: h11.Response) -> int:
-    """Of the body, in bytes; -1: nobody knows yet."""
+    """Return the body length in bytes; -1 if it is unknown."""
     if head.status_code in (204, 304):
         return 0
     return int(dict(head.headers).get(b"content-length", b"-1"))

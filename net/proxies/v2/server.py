@@ -1,6 +1,6 @@
-"""``--proxy on``: a process that answers as a member would, and has no data.
+"""``--proxy on``: a process that serves the v2 API like a member but stores no data.
 
-What the data directory holds decides before any flag: who was a member stays one, who was a proxy, too.
+The data directory takes precedence over the flags: a former member stays a member, and a proxy stays a proxy.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ __all__ = ["RunningProxy", "run_proxy", "starts_as_proxy"]
 
 @dataclass(frozen=True, slots=True)
 class RunningProxy:
-    """A proxy that runs, as ``run_proxy`` tells its starter; addresses are ``host:port``."""
+    """The ``task_status`` value of ``run_proxy``. Addresses are ``host:port``."""
 
     client_addresses: tuple[str, ...]
 
 
 def starts_as_proxy(world: World, config: MemberConfig) -> bool:
-    """Whether this data directory and these flags make a proxy, and no member.
+    """Return whether the data directory and the flags select proxy mode.
 
     Raises:
-        Rejected: the directory holds both.
+        Rejected: the directory holds both member and proxy data.
     """
     disk = world.disk
     found = disk.list(config.data_dir) if disk.exists(config.data_dir) else []
@@ -51,7 +51,7 @@ def starts_as_proxy(world: World, config: MemberConfig) -> bool:
     for kind, is_proxy in (("member", False), ("proxy", True)):
         if kind in found:
             if wanted is not is_proxy:
-                text = f"{config.data_dir} belongs to a {kind}: starting as {kind}, whatever --proxy says"
+                text = f"{config.data_dir} belongs to a {kind}: starting as {kind} and ignoring --proxy"
                 world.probe.log("warn", text)
             return is_proxy
     return wanted
@@ -63,18 +63,18 @@ async def run_proxy(
     *,
     task_status: trio.TaskStatus[RunningProxy] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Run a proxy of API 2 until cancelled.
+    """Run a v2 proxy until canceled.
 
     Raises:
-        OSError: an address cannot be listened on.
-        DiscoveryFailed: nobody says where the cluster is.
-        ValueError: the flags or the data directory say it wrongly.
+        OSError: a listen address cannot be bound.
+        DiscoveryFailed: discovery did not find the cluster.
+        ValueError: the flags or the data directory are invalid.
     """
     listeners = Listeners(world)
     try:
         config = with_own_certificates(world, replace(config, listen_peer_urls=()))
         await listeners.open(config)
-        world.probe.log("warn", "this proxy supports API 2 only")
+        world.probe.log("warn", "this proxy supports only the v2 API")
         endpoints = Endpoints(world, config, await _first_peers(world, config))
         await endpoints.refresh()
         client_tls = config.peer_tls if config.client_tls.empty else config.client_tls
@@ -99,7 +99,7 @@ async def run_proxy(
 
 
 async def _first_peers(world: World, config: MemberConfig) -> tuple[str, ...]:
-    """Peer URLs of the cluster: those kept from before, or by the flags."""
+    """Return the initial peer URLs: the stored ones, or else those from the flags."""
     kept = known_peers(world, config.data_dir)
     if kept:
         log, path = world.probe.log, posixpath.join(config.data_dir, "proxy", "cluster")

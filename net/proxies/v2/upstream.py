@@ -1,7 +1,7 @@
-"""Connections to members, which speak HTTP/1.1 and are kept for the next request.
+"""A pool of HTTP/1.1 keep-alive connections to the members.
 
-A member that stops ends them, and a request on a dead connection would leave open whether it was done. So
-somebody listens on each that rests: it is over when anything comes.
+A request sent on a connection that the member has closed would have an unknown outcome. A task therefore
+monitors each idle connection and closes it as soon as it becomes readable.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from ...world import Connection, World
 __all__ = ["Upstream", "Upstreams"]
 
 HEAD_BYTES_MAX: Final = 64 * 1024
-#: For the head of an answer: members send that of a watch at once, and give up what else takes long sooner.
+#: Timeout for response headers. Members send a watch's headers immediately and time out other requests
+#: sooner.
 HEAD_SECONDS: Final = 30.0
-#: How many rest for each member, and how long: less than any member lets a client be silent.
+#: Idle connections per member, and their lifetime, which is below any member's idle timeout.
 RESTING_MAX: Final = 128
 REST_SECONDS: Final = 60.0
 _READ_BYTES: Final = 64 * 1024
 
 
 class Upstream:
-    """One connection; asks one thing after the other. All methods raise ``OSError`` when it breaks."""
+    """One connection, for sequential requests. All methods raise ``OSError`` if it fails."""
 
     def __init__(self, world: World, mode: ProxyMode, url: str, connection: Connection) -> None:
         self.url = url
@@ -42,7 +43,7 @@ class Upstream:
     async def ask(
         self, method: str, target: str, headers: list[tuple[str, str]], body: bytes
     ) -> h11.Response:
-        """Make a request; the head of the answer. ``headers`` says how long the body is."""
+        """Send a request and return the response head. ``headers`` must include the body length."""
         events: list[Any] = [h11.Request(method=method, target=target, headers=headers), h11.EndOfMessage()]
         if body:
             events.insert(1, h11.Data(data=body))
@@ -50,24 +51,24 @@ class Upstream:
         with self._clock.timeout(self._mode.write_timeout) as patience:
             await self._connection.send_all(data)
         if patience.cancelled_caught:
-            raise TimeoutError("the member takes no request")
+            raise TimeoutError("timed out sending the request to the member")
         with self._clock.timeout(self._mode.read_timeout or HEAD_SECONDS) as patience:
             while not isinstance(event := await self._next_event(), h11.Response):
                 if not isinstance(event, h11.InformationalResponse):
-                    raise ConnectionResetError("the member hung up")
+                    raise ConnectionResetError("the member closed the connection")
             return event
-        raise TimeoutError("the member gives no answer")
+        raise TimeoutError("timed out waiting for the member's response")
 
     async def receive(self) -> bytes:
-        """The next piece of the body; b"" at its end."""
+        """Return the next chunk of the body; b"" at the end."""
         with self._clock.timeout(self._mode.read_timeout or float("inf")):
             event = await self._next_event()
             if isinstance(event, h11.Data):
                 return bytes(event.data)
             if isinstance(event, h11.EndOfMessage):
                 return b""
-            raise ConnectionResetError("the answer broke off")
-        raise TimeoutError("the member sends no more")
+            raise ConnectionResetError("the response was truncated")
+        raise TimeoutError("timed out reading the response body")
 
     async def _next_event(self) -> Any:
         try:
@@ -78,7 +79,7 @@ class Upstream:
         return event
 
     def begin_anew(self) -> bool:
-        """Be ready for another request; False: this connection cannot."""
+        """Prepare for the next request; return False if the connection cannot be reused."""
         if self._http.our_state is not h11.DONE or self._http.their_state is not h11.DONE:
             return False
         self._http.start_next_cycle()
@@ -86,7 +87,7 @@ class Upstream:
         return True
 
     async def rest(self) -> None:
-        """Listen until ``wake``, or until nobody needs to call it any more: the connection is over then."""
+        """Monitor the idle connection until ``wake``. Close it if it becomes readable or times out first."""
         with self._resting:
             with self._clock.timeout(REST_SECONDS), suppress(OSError, trio.ClosedResourceError):
                 await self._connection.receive(1)
@@ -94,18 +95,18 @@ class Upstream:
         self._rested.set()
 
     async def wake(self) -> bool:
-        """End the rest; whether the connection can still be used."""
+        """Stop the idle monitor and return whether the connection is still usable."""
         self._resting.cancel()
         await self._rested.wait()
         return self._resting.cancelled_caught
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._connection.close()
 
 
 class Upstreams:
-    """All connections of a proxy; ``nursery`` runs as long as they may rest."""
+    """The proxy's connection pool. ``nursery`` runs the idle monitors."""
 
     def __init__(self, world: World, mode: ProxyMode, dialer: Dialer, nursery: trio.Nursery) -> None:
         self._world = world
@@ -115,7 +116,7 @@ class Upstreams:
         self._resting: dict[str, list[Upstream]] = {}
 
     async def take(self, url: str) -> Upstream:
-        """A connection to a member, for one request. Raises ``OSError``: there is none; nothing was asked."""
+        """Return a connection to a member for one request. If this raises ``OSError``, nothing was sent."""
         resting = self._resting.get(url)
         while resting:
             found = resting.pop()
@@ -126,7 +127,7 @@ class Upstreams:
         raise TimeoutError(f"dial {url}: i/o timeout")
 
     def give_back(self, upstream: Upstream) -> None:
-        """Keep it for the next request if it can be; else hang up."""
+        """Return a connection to the pool, or close it if it cannot be reused."""
         resting = self._resting.setdefault(upstream.url, [])
         if len(resting) < RESTING_MAX and upstream.begin_anew():
             resting.append(upstream)

@@ -1,1 +1,1 @@
-"""The console: the page at ``/ui`` that shows a cluster to the people who keep it alive."""
+"""The web console: an operator's view of the cluster, served at ``/ui``."""

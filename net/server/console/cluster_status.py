@@ -1,7 +1,7 @@
-"""How the members are, in one value: what each says of itself, and what the cluster still bears.
+"""Cluster status for the console: each member's state and the remaining fault tolerance.
 
-Every member answers ``OVERVIEW`` calls of the others, whether it serves a console or not, so that a page
-needs to reach one member only. The answers are gathered at most once a second, however many pages look.
+Every member serves ``OVERVIEW`` peer calls, even with its console disabled, so a browser needs to reach only
+one member. Results are cached for about 1 second, regardless of the number of viewers.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ from .fault_tolerance import outlook
 
 __all__ = ["OVERVIEW", "ClusterView", "MemberState", "MemberView", "Overview", "own_state"]
 
-#: The method under which members ask each other.
+#: The name of the peer call.
 OVERVIEW: Final = "console/overview"
 FRESH_SECONDS: Final = 0.9
-PATIENCE_SECONDS: Final = 1.0  # a member that takes longer is shown as silent
+PATIENCE_SECONDS: Final = 1.0  # a slower member is shown as unreachable
 
 
 class MemberState(msgspec.Struct, omit_defaults=True):
-    """What a member says of itself. Sizes are bytes."""
+    """A member's self-reported state. Sizes are in bytes."""
 
     version: str = ""
     term: int = 0
-    leader: str = ""  # id in hexadecimal; "": it knows none
+    leader: str = ""  # hexadecimal ID; "" if unknown
     commit: int = 0
     applied: int = 0
     revision: int = 0
     db_size: int = 0
     db_in_use: int = 0
-    quota: int = 0  # 0: none
-    matches: dict[str, int] = {}  # of a leader: the last log index that each member is known to hold
+    quota: int = 0  # 0 if unlimited
+    matches: dict[str, int] = {}  # leader only: each member's matchIndex
 
 
 class MemberView(msgspec.Struct):
-    """A member as the page shows it; ``state`` is None when it does not answer."""
+    """A member as shown in the console. ``state`` is None if it is unreachable."""
 
     id: str
     name: str
@@ -56,20 +56,20 @@ class MemberView(msgspec.Struct):
 
 
 class ClusterView(msgspec.Struct):
-    """The cluster as one member sees it."""
+    """The cluster as seen by one member."""
 
     cluster: str
-    asked: str  # the member that answers
+    asked: str  # the responding member
     leader: str
     term: int
-    auth: bool  # requests need a login
-    bears: int  # how many more members may be lost; -1: the cluster stands still
-    outlook: str  # the same as a sentence
+    auth: bool  # whether auth is enabled
+    bears: int  # further failures tolerated; -1 if writes are unavailable
+    outlook: str  # a one-sentence summary
     members: list[MemberView]
 
 
 def own_state(node: Any, config: MemberConfig) -> MemberState:
-    """What this member says of itself."""
+    """Return this member's state."""
     size, in_use = node.database_size()
     quota = config.quota_backend_bytes or DEFAULT_QUOTA_BYTES
     matches = {}
@@ -84,7 +84,7 @@ def own_state(node: Any, config: MemberConfig) -> MemberState:
 
 
 class Overview:
-    """Gathers what all members say. To be made once per node: the answer to the others is registered."""
+    """Collects the state of all members. Create one per node: it registers a peer call handler."""
 
     def __init__(self, node: Any, config: MemberConfig) -> None:
         self._node = node
@@ -99,8 +99,8 @@ class Overview:
         return msgspec.json.encode(own_state(self._node, self._config))
 
     async def gather(self, world: World) -> bytes:
-        """The JSON of a ``ClusterView``, not older than a second."""
-        async with self._lock:  # who comes meanwhile gets the same answer
+        """Return a ``ClusterView`` as JSON, cached for up to 1 second."""
+        async with self._lock:  # concurrent callers share one result
             if world.clock.monotonic() >= self._until:
                 view = await self._ask_everybody(world)
                 self._found = msgspec.json.encode(view)

@@ -1,4 +1,4 @@
-"""What a cluster still bears, as a number and as the sentence that a woken person needs."""
+"""Compute how many more failures a cluster tolerates, with a summary for the operator."""
 
 from __future__ import annotations
 
@@ -8,32 +8,33 @@ __all__ = ["outlook"]
 
 
 def outlook(voters: int, answering: int, has_leader: bool, alarms: Collection[str] = ()) -> tuple[int, str]:
-    """How many more voters may be lost (-1: writes have stopped), and that in a sentence.
+    """Return the number of further voter failures tolerated (-1 if writes are unavailable) and a summary.
 
     Args:
-        voters: members that vote.
-        answering: how many of them answer.
-        has_leader: somebody leads.
-        alarms: names of the alarms that any member has raised; each of them stops writes.
+        voters: The number of voting members.
+        answering: The number of reachable voters.
+        has_leader: Whether a leader is known.
+        alarms: The names of all active alarms. Any alarm blocks writes.
     """
     bears = answering - (voters // 2 + 1)
     missing = voters - answering
     if bears < 0:
         return -1, (
-            f"Writes have stopped: {answering} of {voters} members answer, {voters // 2 + 1} are needed."
+            f"Quorum lost: {answering} of {voters} voters up, {voters // 2 + 1} needed. Writes are "
+            "unavailable."
         )
     if alarms:
         names = " and ".join(sorted(set(alarms)))
-        return -1, f"Writes have stopped until the alarm {names} is mended and disarmed."
+        return -1, f"Writes are blocked by alarm {names}: fix the cause and disarm it."
     if not has_leader:
-        return bears, "An election is under way: writes wait for a leader."
+        return bears, "Election in progress: writes are waiting for a leader."
     if voters == 1:
-        return 0, "One member alone: what it loses is lost."
+        return 0, "Single-member cluster: data is not replicated."
     if bears == 0 and not missing:
-        return 0, "Nobody is missing, but the next loss stops all writes."
-    now = f"{missing} of {voters} members {'is' if missing == 1 else 'are'} missing"
+        return 0, "All voters up, but the next failure loses quorum."
+    now = f"Degraded: {answering} of {voters} voters up"
     if bears == 0:
-        return 0, f"{now}: the next loss stops all writes."
+        return 0, f"{now}; the next failure loses quorum."
     more = "more " if missing else ""
-    state = now if missing else "All is well"
-    return bears, f"{state}: the cluster bears the loss of {bears} {more}member{'s' if bears > 1 else ''}."
+    state = now if missing else f"Healthy: {voters} of {voters} voters up"
+    return bears, f"{state}; tolerates {bears} {more}failure{'s' if bears > 1 else ''}."

@@ -1,8 +1,8 @@
-"""What ``/ui`` answers: the page itself, and the few things that etcd's API does not tell it.
+"""The ``/ui`` endpoints: the console page and the data that etcd's API does not provide.
 
-The page is one document; its script calls the JSON gateway as any client does, with the token that the login
-gave it in a header, so the console may do what its user may do and nothing more. Pages of other sites can
-neither frame it nor call what is here: that needs a header which no browser lets them send.
+The console is a single page. Its script calls the JSON gateway with the user's token, like any other client,
+so it has exactly the user's permissions. Other sites can neither frame the page nor call these endpoints,
+which require a custom header that browsers block on cross-origin requests.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .live_trace import Player, Recordings
 __all__ = ["Console"]
 
 SCRIPTS: Final = ("tools", "members", "keys", "value", "old_keys", "leases", "raft", "main")
-#: Only the page's own script sends it.
+#: Sent only by the console's script, as CSRF protection.
 OWN_HEADER: Final = "x-tercet-console"
 HAND_OVER: Final = "console/hand-over"
 
@@ -48,7 +48,7 @@ _POLICY: Final = (
 
 @cache
 def _page() -> str:
-    """The page without its nonce."""
+    """Return the page with a placeholder for the nonce."""
     folder = resources.files(__package__) / "page"
 
     def text(name: str) -> str:
@@ -59,13 +59,13 @@ def _page() -> str:
 
 
 class Call(msgspec.Struct):
-    """As much of a call as the guard looks at."""
+    """The part of a call that the authenticator needs."""
 
     metadata: dict[str, str]
 
 
 class Console:
-    """The console of one member. To be made once per node: what other members ask of it is registered."""
+    """The console of one member. Create one per node: it registers peer call handlers."""
 
     def __init__(self, world: World, node: Any, config: MemberConfig, guard: Authenticator) -> None:
         self._node = node
@@ -73,19 +73,19 @@ class Console:
         self._served = config.enable_ui
         self._overview = Overview(node, config)
         self._recordings = Recordings(world, node)
-        #: Makes what shows traces, when somebody first looks; None: there is none.
+        #: Creates the trace player on first use; None if no player is available.
         self.player: Callable[[], Player] | None = None
         self._made: Player | None = None
         node.calls[HAND_OVER] = self._hand_over
 
     async def answer(self, world: World, request: Request) -> Response:
-        """The response to a request under ``/ui``."""
+        """Return the response to a request under ``/ui``."""
         if not self._served:
             return plain_error(404, "404 page not found")
         if request.path in ("/ui", "/ui/"):
             return self._document(world, request)
         if OWN_HEADER not in request.headers:
-            return plain_error(403, "only the console's own page may ask this: open /ui")
+            return plain_error(403, "this endpoint is internal to the console; open /ui")
         if request.path == "/ui/cluster" and request.method == "GET":
             return Response(200, [JSON, *_PRIVATE], await self._overview.gather(world))
         try:
@@ -107,17 +107,17 @@ class Console:
         return Response(200, [html, policy, *_PRIVATE], _page().replace("%%NONCE%%", nonce).encode())
 
     async def _lead(self, request: Request) -> Response:
-        """Have the leader hand over to the member whose id (hexadecimal) is the body."""
+        """Transfer leadership to the member whose hexadecimal ID is the request body."""
         await self._guard.require_admin_stream(Call(metadata_of(request)))
         await self._node.call_leader(HAND_OVER, request.body)
         return Response(200, [JSON, *_PRIVATE], b"{}")
 
     async def _raft(self, world: World, request: Request) -> Response:
-        """What the members did lately: a page, what keeps it up to date, or the trace itself.
+        """Return recent Raft activity as a player page, an update for that page, or a raw trace.
 
-        204 when nothing was added since the mark that the request names (``?since=``).
+        Responds with 204 if nothing has changed since the mark in ``?since=``.
         """
-        await self._guard.require_admin_stream(Call(metadata_of(request)))  # keys are in there
+        await self._guard.require_admin_stream(Call(metadata_of(request)))  # traces contain keys
         mark, trace = await self._recordings.gather()
         if request.query.get("since") == [mark]:
             return Response(204, _PRIVATE)
@@ -127,7 +127,7 @@ class Console:
         if self._made is None and self.player is not None:
             self._made = self.player()
         if self._made is None:
-            return plain_error(404, "this program brings no player: save the trace instead")
+            return plain_error(404, "no trace player is available; download the trace instead")
         draw = self._made.page if request.path == "/ui/raft/page" else self._made.view
         return Response(200, headers, await world.compute.run(partial(draw, trace)))
 
@@ -146,6 +146,6 @@ class Console:
 
 
 def metadata_of(request: Request) -> dict[str, str]:
-    """The token of a request, where the guard looks for it."""
+    """Return the request's token as gRPC metadata."""
     token = request.headers.get("authorization")
     return {} if token is None else {"token": token}

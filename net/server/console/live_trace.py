@@ -1,7 +1,7 @@
-"""What all members did within the last minutes, as one trace: their recordings, fetched and put in order.
+"""Merge the flight recordings of all members into one trace of the last few minutes.
 
-A recording is asked for only when it has grown. That of a member which has stopped is kept as long as
-somebody looks, since its end is what people want to see.
+A recording is transferred only if it has grown. The recording of an unreachable member is retained, because
+its last steps are usually the most interesting.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tercet.net.world import World
 
 __all__ = ["RECORDING", "Player", "Recording", "Recordings"]
 
-#: The method under which members ask each other.
+#: The name of the peer call.
 RECORDING: Final = "console/recording"
 PATIENCE_SECONDS: Final = 2.0
 
@@ -29,17 +29,17 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Player(Protocol):
-    """Shows traces; it lives on a floor above this one, and whoever starts the member brings it."""
+    """Renders traces. It is implemented in a higher layer and injected when the member starts."""
 
     def page(self, trace: Trace) -> bytes:
-        """A whole page, in UTF-8."""
+        """Return a complete HTML page in UTF-8."""
 
     def view(self, trace: Trace) -> bytes:
-        """What a page that is open needs to show a later trace, as JSON."""
+        """Return the JSON with which an open page updates to a newer trace."""
 
 
 class Recording(msgspec.Struct):
-    """A member's answer. ``now_ns`` is its clock; ``steps`` is None when nothing was added."""
+    """A member's response. ``now_ns`` is its wall clock; ``steps`` is None if nothing was added."""
 
     now_ns: int
     count: int
@@ -47,7 +47,7 @@ class Recording(msgspec.Struct):
 
 
 class _Known:
-    """What is known of one member."""
+    """The cached recording of one member."""
 
     def __init__(self) -> None:
         self.count = -1
@@ -55,7 +55,7 @@ class _Known:
         self.silent_since: int | None = None
 
     def take(self, found: Recording, asked_ns: int, now_ns: int) -> None:
-        """Add a recording, its times set to our clock where the two differ by more than the way took."""
+        """Merge a recording, correcting for clock skew if it exceeds the round-trip time."""
         self.silent_since = None
         if found.steps is None:
             return
@@ -69,7 +69,7 @@ class _Known:
 
 
 class Recordings:
-    """The recordings of all members. To be made once per node: the answer to the others is registered."""
+    """The recordings of all members. Create one per node: it registers a peer call handler."""
 
     def __init__(self, world: World, node: Any) -> None:
         self._world = world
@@ -89,7 +89,7 @@ class Recordings:
         return int(self._world.clock.wall() * 1e9)
 
     async def gather(self) -> tuple[str, Trace]:
-        """A mark that changes with the trace, and the trace."""
+        """Return a mark that changes whenever the trace does, and the trace."""
         members = self._node.members()
         async with trio.open_nursery() as nursery:
             for member in members:
@@ -124,7 +124,7 @@ class Recordings:
         records: list[Record] = list(_without_strays(steps, self._silent()))
         for member, known in self._known.items():
             if known.silent_since is not None:
-                records.append(Note(member, known.silent_since, "crash", f"{names[member]} does not answer"))
+                records.append(Note(member, known.silent_since, "crash", f"{names[member]} is unreachable"))
         return tuple(sorted(records, key=lambda record: record.time_ns))
 
     def _silent(self) -> set[int]:
@@ -132,7 +132,7 @@ class Recordings:
 
 
 def _without_strays(steps: list[Step], silent: set[int]) -> list[Step]:
-    """Steps without the messages whose arrival was not recorded: they were not lost, we do not know."""
+    """Drop sent messages whose arrival was not recorded, so that they are not shown as lost."""
     arrived = {_encode(step.event.message) for step in steps if isinstance(step.event, Receive)}
 
     def known(messages: tuple[Message, ...]) -> tuple[Message, ...]:

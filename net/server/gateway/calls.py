@@ -1,8 +1,8 @@
-"""The calls that the gateway makes of HTTP requests, besides plain ones (``inner_call``).
+"""The gateway's ``StreamCall`` implementations. Plain unary calls use ``loopback_call``.
 
-A streaming method runs in the connection's task, with the body's JSON values as its incoming messages and a
-line for each answer. A unary method that may wait for long (a lock) has a streaming handler, too: its one
-message is the answer, and it ends with its client.
+A streaming method runs in the connection's task: each JSON value in the body is a request, and each response
+is one line. A blocking unary method, such as Lock, also has a streaming handler, so that it is cancelled when
+its client disconnects.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from .json_codec import to_json
 
 __all__ = ["More", "StreamingCall", "WaitingCall", "decode"]
 
-#: The next messages of a stream, one at least; None: there will be no more.
+#: Returns at least one further request, or None at the end of the stream.
 More: TypeAlias = Callable[[], Awaitable["list[bytes] | None"]]
 _WATCH: Final = "/etcdserverpb.Watch/Watch"
 
 
 class StreamingCall:
-    """A ``StreamCall`` that reads the body's values and writes one JSON object a line.
+    """A ``StreamCall`` that reads requests from the body and writes one JSON object per line.
 
-    A watch goes on when its body has ended; any other stream learns of the half-close. ``more`` gives further
-    messages where a body can grow (a WebSocket), and None at their end.
+    A watch stays open after the body ends; other streams see a half-close. For a WebSocket, ``more`` supplies
+    further requests.
     """
 
-    client_common_name = ""  # the gateway shows tokens only, as etcd's does
+    client_common_name = ""  # as in etcd, the gateway authenticates by token only
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class StreamingCall:
             try:
                 found = await self._more()
             except GatewayFailure as failure:
-                # Not raised through the service: out of a nursery of its own it would come as a group.
+                # Do not raise through the service: its nursery would wrap the error in an ExceptionGroup.
                 self.finish(failure.code, failure.message)
                 await trio.sleep_forever()
             if found is None:
@@ -86,7 +86,7 @@ class StreamingCall:
             self._ended.cancel()
 
     async def run(self, handler: StreamHandler) -> None:
-        """Run the handler until it returns or finishes; a failure after the first answer is a last line."""
+        """Run the handler to completion. An error after the first response is sent as the last line."""
         with self._ended:
             try:
                 await handler(self)
@@ -103,9 +103,9 @@ class StreamingCall:
 
 
 class WaitingCall:
-    """A ``StreamCall`` for a unary method whose handler runs as a task: one message each way."""
+    """A ``StreamCall`` with one request and one response, for a unary method that runs as a task."""
 
-    client_common_name = ""  # the gateway shows tokens only, as etcd's does
+    client_common_name = ""  # as in etcd, the gateway authenticates by token only
 
     def __init__(self, path: str, message: bytes, metadata: Mapping[str, str]) -> None:
         self.path = path
@@ -113,7 +113,7 @@ class WaitingCall:
         self.deadline: float | None = None
         self._message: bytes | None = message
         self._response: bytes | None = None
-        self._status = (int(Status.INTERNAL), "no answer")
+        self._status = (int(Status.INTERNAL), "the handler sent no response")
 
     async def receive(self) -> bytes | None:
         await trio.lowlevel.checkpoint()
@@ -128,7 +128,7 @@ class WaitingCall:
         self._status = (int(code), message)
 
     async def run(self, handler: StreamHandler) -> bytes:
-        """The serialised response; raises ``GatewayFailure``."""
+        """Run the handler and return the serialized response. Raises ``GatewayFailure``."""
         try:
             await handler(self)
         except RpcError as error:
@@ -139,7 +139,7 @@ class WaitingCall:
 
 
 def decode(message_class: type[Message], data: bytes) -> Message:
-    """A message from its bytes; raises ``DecodeError``."""
+    """Parse a message. Raises ``DecodeError``."""
     message = message_class()
     message.ParseFromString(data)
     return message

@@ -1,4 +1,4 @@
-"""How a call that failed looks in JSON: HTTP's status and a body, as the gateway of etcd 3.4 words them."""
+"""HTTP status codes and JSON bodies for failed calls, matching the gateway of etcd 3.4."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ HTTP_STATUS: Final[Mapping[int, int]] = {
 
 
 def error_body(code: int, message: str) -> bytes:
-    """The JSON of a failed call."""
+    """Return the JSON body for a failed unary call."""
     return dumps({"error": message, "message": message, "code": code}).encode()
 
 
 def stream_error_body(code: int, message: str) -> bytes:
-    """The JSON of a failed stream: its only line, or its last one."""
+    """Return the final JSON line of a failed stream."""
     status = HTTP_STATUS.get(code, 500)
     error = {
         "grpc_code": code,
@@ -50,7 +50,7 @@ def stream_error_body(code: int, message: str) -> bytes:
 
 
 class GatewayFailure(Exception):
-    """A call failed before its first answer."""
+    """A call failed before its first response."""
 
     def __init__(
         self, code: int, message: str, *, from_service: bool = True, streaming: bool = False
@@ -58,5 +58,5 @@ class GatewayFailure(Exception):
         super().__init__(message)
         self.code = code
         self.message = message
-        self.from_service = from_service  # False: the body could not be read
-        self.streaming = streaming  # the method would have answered with a stream
+        self.from_service = from_service  # False if the body could not be parsed
+        self.streaming = streaming  # the method is a streaming one

@@ -1,6 +1,7 @@
-"""Calls of the JSON gateway on the short way of HTTP/1.1: most clients of it send nothing else.
+"""JSON gateway calls on the HTTP/1.1 fast path, which covers most gateway traffic.
 
-What fails before its handler has done anything is left to the long way, which finds the same and words it.
+A request that fails before it has any effect falls back to the general path, which reproduces and reports the
+error.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _TRAILERS: Final = b"Grpc-Trailer-Content-Type: application/grpc\r\n"
 
 
 class JsonFastPath:
-    """The plain methods of a gateway. ``others``: whom to ask for every other page."""
+    """Serves the gateway's non-blocking unary methods and delegates other paths to ``others``."""
 
     def __init__(self, gateway: Gateway, others: FastHandler | None) -> None:
         self._gateway = gateway
@@ -40,7 +41,7 @@ class JsonFastPath:
         if found is None or request.method != b"POST":
             return False
         method, handler = found
-        metadata, reply_in_pieces = request.metadata, request.reply_in_pieces  # without this request's body
+        metadata, reply_in_pieces = request.metadata, request.reply_in_pieces  # do not capture the body
 
         def heard(call: CallbackCall) -> None:
             if call.error is not None:

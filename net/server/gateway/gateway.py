@@ -1,8 +1,7 @@
-"""The JSON gateway: ``POST /v3/kv/range`` and its sisters, in front of the same services as gRPC.
+"""The JSON gateway: ``POST /v3/kv/range`` and similar paths, backed by the same services as gRPC.
 
-Which path is which method is data (``ROUTES``); everything else follows from the methods' descriptors. A
-unary handler is a plain function that may answer later, so the gateway waits for it; how the others are
-called is ``gateway_calls``, and how failures look ``gateway_errors``.
+``ROUTES`` maps paths to methods; everything else derives from the protobuf descriptors. See ``calls`` for
+streaming and blocking methods, and ``errors`` for error responses.
 """
 
 from __future__ import annotations
@@ -97,10 +96,10 @@ class Gateway:
     """The gateway of one member.
 
     Args:
-        methods: the services behind it.
-        max_calls: how many calls may be under way at once, those of all clients together; the next waits.
-            As in etcd, whose gateway is one client of its server. None: no bound.
-        left_out: paths of ``ROUTES`` that are not served.
+        methods: The RPC handlers.
+        max_calls: Limit on concurrent calls across all clients, as in etcd, whose gateway is a single gRPC
+            client. Further calls wait. None means no limit.
+        left_out: Paths in ``ROUTES`` that are not served.
     """
 
     def __init__(
@@ -124,30 +123,30 @@ class Gateway:
 
     @staticmethod
     def owns(path: str) -> bool:
-        """The path is the gateway's to answer, if only with 404."""
+        """Return whether the path is under a gateway prefix, even if it matches no method."""
         return path.startswith(tuple(f"{prefix}/" for prefix in PREFIXES))
 
     def knows(self, path: str) -> bool:
-        """The path is a method's."""
+        """Return whether the path matches a method."""
         return path in self._unary or path in self._stream
 
     def is_stream(self, path: str) -> bool:
-        """The method answers with a stream of JSON lines."""
+        """Return whether the method responds with a stream of JSON lines."""
         return path in self._stream
 
     def plain(self, path: str) -> tuple[Method, UnaryHandler] | None:
-        """The method of a path and its handler, when it answers soon; None: it does not, or there is none."""
+        """Return the method and handler for a non-blocking unary path, or None."""
         method, handler = self._unary.get(path, (None, None))
         if method is None or handler is None or path in self._long or self._slots is not None:
             return None
         return method, handler
 
     def may_wait(self, path: str) -> bool:
-        """The call may take long to answer, or to begin: it should be cancelled when its client goes."""
+        """Return whether the call may block, and so must be cancelled if its client disconnects."""
         return path in self._long or (self._slots is not None and self._slots.value == 0)
 
     async def call(self, path: str, body: bytes, metadata: Mapping[str, str]) -> list[bytes]:
-        """Answer a unary method with JSON, a long one in pieces; raises ``GatewayFailure``."""
+        """Call a unary method and return its JSON response in chunks. Raises ``GatewayFailure``."""
         if self._slots is None:
             return await self._call(path, body, metadata)
         async with self._slots:
@@ -181,7 +180,7 @@ class Gateway:
         remote: str,
         write: Callable[[bytes], Awaitable[None]],
     ) -> None:
-        """Run a streaming method; ``write`` takes its lines. Raises ``GatewayFailure`` before the first."""
+        """Run a streaming method. Raises ``GatewayFailure`` if it fails before writing a line."""
         method, handler = self._stream[path]
         messages = _messages(method, body)
         if not method.client_streaming:
@@ -199,7 +198,7 @@ class Gateway:
         receive: Callable[[], Awaitable[bytes | None]],
         write: Callable[[bytes], Awaitable[None]],
     ) -> None:
-        """As ``stream``, with requests that keep coming: ``receive`` gives their JSON, None at their end."""
+        """Like ``stream``, but bidirectional: ``receive`` returns each JSON request, then None."""
         method, handler = self._stream[path]
         if handler is None:
             raise _not_implemented(method)
@@ -222,19 +221,19 @@ class Gateway:
                 await StreamingCall(method, [], metadata, remote, write, more).run(handler)
                 return
             first = (await more() or [])[:1]
-            async with beside(miss_the_client):  # the service itself reads no further
+            async with beside(miss_the_client):  # the service reads no further requests
                 await StreamingCall(method, first, metadata, remote, write).run(handler)
 
 
 def in_one_piece(method: Method, parts: Sequence[bytes]) -> bytes | None:
-    """The JSON of an answer that is short; None: it is long."""
+    """Return the JSON of a small response, or None if the response is large."""
     if len(parts) > 1 or len(parts[0]) > PIECE_BYTES:
         return None
     return to_json(method.response.FromString(parts[0])).encode()
 
 
 async def in_pieces(method: Method, parts: Sequence[bytes]) -> list[bytes]:
-    """The pieces of an answer; between two of them everything else has its turn."""
+    """Convert a response to JSON chunks, yielding to the scheduler between them."""
     short = in_one_piece(method, parts)
     if short is not None:
         return [short]
@@ -266,7 +265,7 @@ def _encode(method: Method, value: object) -> bytes:
 
 
 def first_message(method: Method, body: bytes) -> bytes:
-    """The request in the body; what follows it is ignored, and an empty body is an empty request."""
+    """Return the first request in the body, ignoring the rest. An empty body is an empty request."""
     try:
         for value in documents(_text(body)):
             return _encode(method, value)
@@ -276,7 +275,7 @@ def first_message(method: Method, body: bytes) -> bytes:
 
 
 def _messages(method: Method, body: bytes) -> list[bytes]:
-    """The requests in the body; behind the first, what cannot be read ends them."""
+    """Return the requests in the body. A parse error after the first one ends the list."""
     messages: list[bytes] = []
     try:
         for value in documents(_text(body)):

@@ -1,10 +1,10 @@
-"""Protobuf messages as the JSON that etcd's gateway speaks, both ways.
+"""Convert between protobuf messages and the JSON of etcd's gateway.
 
-The rules are those of Go's jsonpb as the gateway sets it up, which differ from ``json_format`` in what
-they accept and in every error text: 64-bit integers are strings on the way out and strings or numbers on
-the way in, bytes are strict base64, fields go by their protobuf name or by lowerCamelCase, unknown fields
-are skipped, null leaves a field alone, fields that are zero are left out, the order is that of the field
-numbers, and <, > and & are escaped.
+The rules are those of Go's jsonpb as the gateway configures it, which differs from ``json_format`` in what it
+accepts and in every error message. On input, 64-bit integers may be strings or numbers, bytes are strict
+base64, fields use their protobuf or lowerCamelCase name, and unknown fields and nulls are ignored. On output,
+64-bit integers are strings, zero values are omitted, fields are ordered by number, and <, > and & are
+escaped.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .json_errors import json_complaint
 
 __all__ = ["DEPTH_MAX", "InputError", "documents", "dumps", "from_json", "to_json"]
 
-#: Nested objects deeper than this are refused: transactions may nest, but not without end.
+#: Maximum nesting depth, which bounds nested transactions.
 DEPTH_MAX: Final = 100
 
 _SIGNED_64: Final = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_SINT64, FieldDescriptor.TYPE_SFIXED64)
@@ -42,11 +42,11 @@ _ESCAPES: Final = str.maketrans(
 
 
 class InputError(ValueError):
-    """The body is not the JSON of the message; the text is Go's."""
+    """The body is not valid JSON for the message. The error text matches Go's."""
 
 
 def documents(text: str) -> Iterator[Any]:
-    """The JSON values that stand one after the other in a body; ``InputError`` at the first bad one."""
+    """Yield the concatenated JSON values in a body. Raises ``InputError`` at the first invalid one."""
     at = 0
     while True:
         while at < len(text) and text[at] in " \t\r\n":
@@ -57,7 +57,7 @@ def documents(text: str) -> Iterator[Any]:
             value, at = _decode(text, at)
         except json.JSONDecodeError:
             raise InputError(json_complaint(text, at) or "unexpected EOF") from None
-        except ValueError:  # Python's bound on the digits of an integer
+        except ValueError:  # Python's limit on integer digits
             raise InputError(_TOO_LONG) from None
         except RecursionError:
             raise InputError("exceeded max depth") from None
@@ -65,7 +65,7 @@ def documents(text: str) -> Iterator[Any]:
 
 
 def _no_json(constant: str) -> None:
-    """``NaN`` and the infinities are JSON to Python alone."""
+    """Reject ``NaN`` and the infinities, which Python accepts but JSON does not."""
     raise json.JSONDecodeError(constant, constant, 0)
 
 
@@ -73,7 +73,7 @@ _decode = json.JSONDecoder(parse_constant=_no_json, parse_float=lambda text: _Fl
 
 
 def from_json(message_class: type[Message], value: Any) -> Message:
-    """Build a message from a parsed JSON value; raises ``InputError``."""
+    """Build a message from a parsed JSON value. Raises ``InputError``."""
     message = message_class()
     _fill(message, value, DEPTH_MAX)
     return message
@@ -96,9 +96,9 @@ def _fill(message: Message, value: Any, depth: int) -> None:
 
 
 class _Name(NamedTuple):
-    """A name that a field may be given by; the first of those that are given counts."""
+    """An accepted name for a field. If several are present, the first in Go's order wins."""
 
-    place: int  # in Go's order of fields and their names
+    place: int  # position in Go's order of fields and names
     field: FieldDescriptor
 
 
@@ -112,7 +112,7 @@ _names: Final[Callable[[Any], dict[str, _Name]]] = cache(_names_of)
 
 
 def _is_one_of_many(field: FieldDescriptor) -> bool:
-    """Go reads what belongs to a ``oneof`` last."""
+    """Return whether the field is in a ``oneof``; Go decodes those last."""
     return field.containing_oneof is not None
 
 
@@ -159,7 +159,7 @@ def _scalar(field: FieldDescriptor, value: Any) -> Any:
 
 
 def _clean(text: str) -> str:
-    """The text without the lone surrogates that JSON's escapes can spell and UTF-8 cannot."""
+    """Replace lone surrogates, which JSON escapes can express but UTF-8 cannot."""
     return text.encode("utf-8", "replace").decode()
 
 
@@ -185,9 +185,9 @@ def _bytes(value: Any) -> bytes:
 
 
 def _bad_base64_at(text: bytes) -> int:
-    """Where Go says the damage is, which reads four characters at a time, and no line breaks."""
+    """Return the error offset that Go reports: it decodes groups of 4 characters and skips newlines."""
     alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
-    count = 0  # of the group's characters that have been read
+    count = 0  # characters read in the current group
     for at, character in enumerate(text):
         if character in b"\r\n":
             continue
@@ -216,13 +216,13 @@ def _enum(enum: EnumDescriptor, value: Any) -> int:
 
 
 def _go_type(enum: EnumDescriptor) -> str:
-    """``etcdserverpb.RangeRequest_SortOrder``: the enum's name in Go."""
+    """Return the enum's Go name, such as ``etcdserverpb.RangeRequest_SortOrder``."""
     package = enum.file.package
     return f"{package}.{enum.full_name.removeprefix(package + '.').replace('.', '_')}"
 
 
 def _integer(kind: str, value: Any, go_type: str = "") -> int:
-    """A number, or one in a string. ``go_type``: what complaints call it, where that is not ``kind``."""
+    """Parse a number or numeric string. ``go_type`` overrides ``kind`` in error messages."""
     go_type = go_type or kind
     if isinstance(value, str) and kind != "uint8":
         try:
@@ -247,7 +247,7 @@ _TOO_LONG = "json: number with too many digits"
 
 
 class _Float(float):
-    """A number that is no integer; shown as it was written."""
+    """A non-integer number that prints as it was written."""
 
     def __new__(cls, text: str) -> _Float:
         made = super().__new__(cls, text)
@@ -276,7 +276,7 @@ def _mismatch(value: Any, go_type: str) -> InputError:
 
 
 def to_json(message: Message) -> str:
-    """The message as compact JSON text."""
+    """Return the message as compact JSON."""
     writers = _writers(type(message))
     parts = []
     for field, value in message.ListFields():
@@ -292,12 +292,12 @@ _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
 def dumps(value: Any) -> str:
-    """Compact JSON, escaped as Go escapes it for HTML."""
+    """Return compact JSON with Go's HTML escaping."""
     return _encode(value).translate(_ESCAPES)
 
 
 def _writers_of(message_class: type[Message]) -> dict[int, tuple[str, Callable[[Any], str]]]:
-    """By number, how a field's text begins, and what writes one of its values."""
+    """Map each field number to its JSON key prefix and value encoder."""
     fields = cast(Sequence[FieldDescriptor], message_class.DESCRIPTOR.fields)
     return {field.number: (f'"{field.name}":', _writer(field)) for field in fields}
 

@@ -1,7 +1,7 @@
-"""What Go says about text that is not JSON: which character was wrong, and what was being read just then.
+"""Reproduce Go's JSON syntax error messages.
 
-Python's decoder finds out *that* a body is bad; only then is it read again here, by a small pushdown
-automaton, for the words that etcd's users know. A body that merely stops is ``unexpected EOF``.
+After Python's decoder rejects a body, a small pushdown automaton rescans it to produce the message that etcd
+would return. A truncated body gives ``unexpected EOF``.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ _SPACE: Final = " \t\r\n"
 _LITERALS: Final = {"t": "true", "f": "false", "n": "null"}
 _HEX: Final = frozenset("0123456789abcdefABCDEF")
 _END: Final = "unexpected EOF"
-#: What may follow one part of a number, and what it is called when something else does.
+#: Matches a possibly incomplete number; its last character determines the error.
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)?(?:\.[0-9]*)?(?:[eE][+-]?[0-9]*)?")
 
 
 class _Bad(Exception):
-    """The text that Go has for what is wrong."""
+    """Carries Go's error message."""
 
 
 def json_complaint(text: str, start: int = 0, *, alone: bool = False) -> str:
-    """Why no JSON value begins at ``start``, or "" when one does.
+    """Return Go's error message for the JSON value at ``start``, or "" if the value is valid.
 
     Args:
-        text: JSON, or not.
-        start: Where the value should begin; there may be space before it.
-        alone: Nothing may follow the value, and a text that merely stops is described as Go does then.
+        text: The input.
+        start: Offset of the value, which may be preceded by whitespace.
+        alone: Reject trailing data, and report truncation as Go does for a standalone value.
     """
     if alone:
-        text += " "  # this is how Go finds out that a text breaks off within a word or a number
+        text += " "  # Go detects a truncated literal or number this way
     try:
         end = _skip(text, _value(text, _skip(text, start)))
     except _Bad as bad:
@@ -43,11 +43,11 @@ def json_complaint(text: str, start: int = 0, *, alone: bool = False) -> str:
 
 
 def _value(text: str, at: int) -> int:
-    """Read one value with all that is in it; where it ends. No recursion: bodies may nest deeply."""
+    """Scan one value and return its end offset. Iterative, because bodies may nest deeply."""
     open_ones: list[str] = []
     while True:
         at = _simple(text, at) if _at(text, at) not in "[{" else _opened(text, at, open_ones)
-        if at < 0:  # something was opened, and a value comes next
+        if at < 0:  # a container was opened; a value follows
             at = -at
             continue
         while True:  # after a value
@@ -69,7 +69,7 @@ def _value(text: str, at: int) -> int:
 
 
 def _opened(text: str, at: int, open_ones: list[str]) -> int:
-    """Behind the bracket: the first value's place, negated, or the end of an empty one."""
+    """Scan an opening bracket. Return the first value's offset, negated, or the end if it is empty."""
     bracket = text[at]
     at = _skip(text, at + 1)
     if _at(text, at) == ("}" if bracket == "{" else "]"):
@@ -79,7 +79,7 @@ def _opened(text: str, at: int, open_ones: list[str]) -> int:
 
 
 def _key(text: str, at: int) -> int:
-    """Read a key and its colon; where its value begins."""
+    """Scan a key and its colon, and return the offset of the value."""
     found = _at(text, at)
     if found != '"':
         raise _Bad(f"invalid character {_shown(found)} looking for beginning of object key string")
@@ -160,7 +160,7 @@ def _at(text: str, at: int) -> str:
 
 
 def _shown(character: str) -> str:
-    """A character in single quotes, as Go shows the bytes of a text."""
+    """Quote a character as Go quotes the first byte of its encoding."""
     if character == "'":
         return r"'\''"
     if character == '"':

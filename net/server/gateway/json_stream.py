@@ -1,12 +1,11 @@
-"""Long answers as JSON, a piece at a time.
+"""Incremental JSON encoding of large responses.
 
-Turning an answer of a million keys into JSON takes many seconds, and parsing it alone keeps everything else
-waiting. So a long message is not parsed: its fields are walked as they lie in its bytes, and so many
-neighbours as make a piece are converted together, each piece as ``gateway_json`` would. A field that is a
-large message itself is walked in turn.
+Converting a million keys to JSON takes many seconds, and even parsing the message would block the event loop.
+This module walks the wire format instead and converts runs of adjacent fields with ``json_codec``. It
+recurses into large nested messages.
 
-This relies on what the members write: fields come in the order of their numbers, and those of one repeated
-field together.
+It assumes that fields are in field-number order and that repeated fields are contiguous, as members write
+them.
 """
 
 from __future__ import annotations
@@ -23,23 +22,23 @@ from .json_codec import to_json
 
 __all__ = ["PIECE_BYTES", "json_pieces"]
 
-#: Bytes of a message that are converted at once, about; a few milliseconds of work.
+#: Approximate bytes converted per step; a few milliseconds of work.
 PIECE_BYTES: Final = 128 << 10
 
 _VARINT, _BYTES = 0, 2
 
 
 def json_pieces(message_class: type[Message], data: memoryview) -> Iterator[str]:
-    """The text of ``gateway_json.to_json``, in pieces, of a serialised message.
+    """Yield the output of ``json_codec.to_json`` for a serialized message, in chunks.
 
     Raises:
-        DecodeError: these bytes are no such message.
+        DecodeError: The data is not a valid message of this class.
     """
     if len(data) <= PIECE_BYTES:
         yield to_json(decode(message_class, bytes(data)))
         return
     fields = cast("Mapping[int, FieldDescriptor]", message_class.DESCRIPTOR.fields_by_number)
-    before, listed = 0, False  # the number of the field written last, and whether its list is still open
+    before, listed = 0, False  # last field number written, and whether its array is still open
     yield "{"
     for field, begin, content, end in _runs(fields, data):
         number = field.number
@@ -64,9 +63,9 @@ def _opening(field: FieldDescriptor) -> str:
 def _runs(
     fields: Mapping[int, FieldDescriptor], data: memoryview
 ) -> Iterator[tuple[FieldDescriptor, int, int, int]]:
-    """Runs of one field that make a piece: the field, where they begin and end, and 0.
+    """Yield (field, begin, content, end) for each run of one field, about ``PIECE_BYTES`` at most.
 
-    A message larger than a piece comes alone, and instead of 0 where its content begins.
+    ``content`` is 0, except for a single oversized nested message, where it is the offset of the payload.
     """
     run: FieldDescriptor | None = None
     begin = at = 0
@@ -79,7 +78,7 @@ def _runs(
         elif tag & 7 == _VARINT:
             _, end = _varint(data, content)
         if end > len(data) or tag & 7 not in (_BYTES, _VARINT):
-            raise DecodeError(f"field {tag >> 3} of a message cannot be read")
+            raise DecodeError(f"cannot decode field {tag >> 3}")
         alone = field is not None and field.message_type is not None and end - content > PIECE_BYTES
         if run is not None and (field is not run or alone or end - begin > PIECE_BYTES):
             yield run, begin, 0, at
@@ -94,7 +93,7 @@ def _runs(
 
 
 def _varint(data: memoryview, at: int) -> tuple[int, int]:
-    """The number at ``at``, and where it ends."""
+    """Return the varint at ``at`` and its end offset."""
     number = shift = 0
     while at < len(data):
         byte = data[at]
@@ -103,4 +102,4 @@ def _varint(data: memoryview, at: int) -> tuple[int, int]:
         if byte < 128:
             return number, at
         shift += 7
-    raise DecodeError("a message ends in the middle of a number")
+    raise DecodeError("truncated varint")

@@ -1,7 +1,7 @@
-"""The OpenAPI document of the client port: the gateway's paths, and the pages beside them.
+"""The OpenAPI document of the client port: the gateway's methods and the other HTTP endpoints.
 
-Made from the same tables and descriptors that serve the requests, so it cannot say anything else than the
-server does. ``tercet openapi`` prints it; ``docs/openapi.json`` is that output.
+It is generated from the tables and descriptors that serve requests, so it stays in sync with the server.
+``tercet openapi`` prints it, and ``docs/openapi.json`` is that output.
 """
 
 from __future__ import annotations
@@ -23,23 +23,22 @@ __all__ = ["document", "openapi"]
 Json = dict[str, Any]
 
 _DESCRIPTION: Final = """\
-etcd's v3 API as JSON over HTTP. Fields may be written by their own names or in lowerCamelCase; 64-bit
-integers are strings in answers and may be strings or numbers in requests; bytes are base64; fields that are
-zero are left out of answers. A streaming method answers one JSON object a line, `{"result": ...}` or
-`{"error": ...}`. With authentication on, send the token of `/v3/auth/authenticate` in the header
-`Authorization`. Every path exists under `/v3beta`, too. A server that reports version 3.4, as it does unless
-told otherwise, has no `/v3/maintenance/downgrade`."""
+etcd's v3 API as JSON over HTTP. Fields may use their protobuf names or lowerCamelCase. 64-bit integers are
+strings in responses and may be strings or numbers in requests. Bytes are base64. Zero values are omitted from
+responses. A streaming method responds with one JSON object per line, `{"result": ...}` or `{"error": ...}`.
+With auth enabled, send the token from `/v3/auth/authenticate` in the `Authorization` header. Every path also
+exists under `/v3beta`. A server that reports version 3.4 (the default) has no `/v3/maintenance/downgrade`."""
 
 _SERVICES: Final[Mapping[str, str]] = {
-    "KV": "Keys: read, write, delete, transactions, compaction.",
-    "Watch": "Changes of keys as they happen, or from a revision on.",
-    "Lease": "Leases that keys hang on, and their renewal.",
-    "Cluster": "The members of the cluster.",
-    "Maintenance": "Status, alarms, hashes, snapshots of one member.",
+    "KV": "Range, put, delete, transactions and compaction.",
+    "Watch": "Stream key changes, live or from a past revision.",
+    "Lease": "Grant, renew and revoke leases.",
+    "Cluster": "Cluster membership.",
+    "Maintenance": "Status, alarms, hashes and snapshots of one member.",
     "Auth": "Users, roles, permissions and tokens.",
-    "Lock": "Locks held by a lease.",
-    "Election": "Elections of a leader among clients.",
-    "Machines": "State machines of your own.",
+    "Lock": "Distributed locks, each held by a lease.",
+    "Election": "Leader election among clients.",
+    "Machines": "User-defined state machines.",
 }
 
 _SCALARS: Final[Mapping[int, Json]] = {
@@ -54,7 +53,7 @@ _SCALARS: Final[Mapping[int, Json]] = {
 
 
 def document() -> Json:
-    """The whole document, OpenAPI 3.1."""
+    """Return the OpenAPI 3.1 document."""
     schemas: dict[str, Json] = {}
     paths: Json = {}
     for path, name in ROUTES.items():
@@ -64,7 +63,7 @@ def document() -> Json:
         "properties": {
             "error": {"type": "string"},
             "message": {"type": "string", "description": "The same as error."},
-            "code": {"type": "integer", "description": "The status code of gRPC."},
+            "code": {"type": "integer", "description": "The gRPC status code."},
         },
     }
     return {
@@ -96,11 +95,11 @@ def _operation(path: str, method: Method, schemas: dict[str, Json]) -> Json:
         "requestBody": {"required": True, "content": _json(_reference(request, schemas))},
         "responses": {
             "200": {
-                "description": "One object a line." if method.server_streaming else "The answer.",
+                "description": "One object per line." if method.server_streaming else "The response.",
                 "content": _json(answer),
             },
             "default": {
-                "description": f"It failed; the HTTP status is one of {', '.join(map(str, statuses))}.",
+                "description": f"An error, with one of the HTTP statuses {', '.join(map(str, statuses))}.",
                 "content": _json({"$ref": "#/components/schemas/Error"}),
             },
         },
@@ -112,10 +111,10 @@ def _json(schema: Json) -> Json:
 
 
 def _reference(message: Any, schemas: dict[str, Json]) -> Json:
-    """Point to a message's schema, and make sure that it is there."""
+    """Register a message's schema and return a reference to it."""
     name = message.full_name
     if name not in schemas:
-        schemas[name] = {}  # messages may contain themselves
+        schemas[name] = {}  # messages may be recursive
         properties = {field.name: _field(field, schemas) for field in message.fields}
         schemas[name] = {"type": "object", "properties": properties} if properties else {"type": "object"}
     return {"$ref": f"#/components/schemas/{name}"}
@@ -137,9 +136,9 @@ def _enumeration(enum: EnumDescriptor, schemas: dict[str, Json]) -> Json:
 
 
 def _pages() -> dict[str, Json]:
-    exclude = _parameter("exclude", "A check or an alarm to leave out; may be repeated.")
-    serializable = _parameter("serializable", "true: this member alone, without asking the leader.")
-    verbose = _parameter("verbose", "Whether every check is listed.")
+    exclude = _parameter("exclude", "A check or alarm to exclude; may be repeated.")
+    serializable = _parameter("serializable", "If true, check only this member, without the leader.")
+    verbose = _parameter("verbose", "If present, list every check.")
     health = {"type": "object", "properties": {"health": {"type": "string"}, "reason": {"type": "string"}}}
     version = {
         "type": "object",
@@ -147,18 +146,20 @@ def _pages() -> dict[str, Json]:
     }
     text: Json = {"text/plain": {"schema": {"type": "string"}}}
     return {
-        "/health": _page("Whether the member can serve.", _json(health), [exclude, serializable], fails=True),
-        "/livez": _page("Whether the process lives.", text, [exclude, verbose], fails=True),
+        "/health": _page(
+            "Whether the member is healthy.", _json(health), [exclude, serializable], fails=True
+        ),
+        "/livez": _page("Whether the process is alive.", text, [exclude, verbose], fails=True),
         "/readyz": _page("Whether the member is ready for requests.", text, [exclude, verbose], fails=True),
         "/version": _page("The versions of the member and of the cluster.", _json(version), []),
-        "/metrics": _page("Metrics in the text format of Prometheus.", text, []),
+        "/metrics": _page("Metrics in the Prometheus text format.", text, []),
     }
 
 
 def _page(summary: str, content: Json, parameters: list[Json], *, fails: bool = False) -> Json:
     responses: Json = {"200": {"description": summary, "content": content}}
     if fails:
-        responses["503"] = {"description": "No; the body says why.", "content": content}
+        responses["503"] = {"description": "The check failed; the body gives the reason.", "content": content}
     page: Json = {"tags": ["Pages"], "summary": summary, "responses": responses}
     if parameters:
         page["parameters"] = parameters

@@ -1,9 +1,8 @@
-"""One client's HTTP/2 connection: the task that reads, the writes, and a task per streaming call.
+"""One client's HTTP/2 connection: a reader task, buffered writes, and one task per streaming call.
 
-Unary handlers are called synchronously by the reader and answer when they like; their answers wait in the
-protocol's output until the flusher comes by. What the kernel does not take at once goes to a writer task;
-while its backlog is long the reader pauses (a client that does not read gets no new work), and a backlog
-that is too long or does not move ends the connection.
+The reader calls unary handlers synchronously. Their responses stay in the protocol's output buffer until the
+next flush, and a writer task sends whatever the kernel does not accept immediately. A large backlog pauses
+the reader (backpressure); a backlog that exceeds the limit or stalls closes the connection.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from ..state import ServerState
 __all__ = ["GrpcConnection", "GrpcStreamCall"]
 
 _READ_BYTES = 256 * 1024
-_PIECE_BYTES = 256 * 1024  # the writer's progress is measured in these
+_PIECE_BYTES = 256 * 1024  # granularity of stall detection
 
 
 class GrpcStreamCall:
@@ -57,7 +56,7 @@ class GrpcStreamCall:
 
     @property
     def path(self) -> str:
-        """The method, e.g. ``/etcdserverpb.Watch/Watch``."""
+        """The method path, such as ``/etcdserverpb.Watch/Watch``."""
         return self._stream.head.path
 
     @property
@@ -72,11 +71,11 @@ class GrpcStreamCall:
 
     @property
     def client_common_name(self) -> str:
-        """Whom the client's certificate names; empty when there is none."""
+        """The common name of the client certificate, or "" if there is none."""
         return self._connection.client_common_name
 
     async def receive(self) -> bytes | None:
-        """The next serialised request; None once the client has half-closed."""
+        """Return the next serialized request, or None once the client has half-closed."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while not self._inbox:
             if self._half_closed:
@@ -89,7 +88,7 @@ class GrpcStreamCall:
         return message
 
     async def send(self, message: bytes) -> None:
-        """Send one response; waits while more than the limit is queued for this client."""
+        """Send one response, waiting while this client's queue exceeds the limit."""
         await trio.lowlevel.checkpoint_if_cancelled()
         connection = self._connection
         stream = self._stream
@@ -107,12 +106,12 @@ class GrpcStreamCall:
                 return
 
     def finish(self, code: int = 0, message: str = "") -> None:
-        """End the stream with a status; without effect when it has ended."""
+        """End the stream with a status. Does nothing if it has already ended."""
         self._connection.protocol.finish(self._stream, code, message)
         self._connection.front.flusher.request()
 
     def deliver(self, message: bytes) -> None:
-        """The connection's reader has a message."""
+        """Queue a message from the connection's reader."""
         self._inbox.append(message)
         self._arrived.unpark()
 
@@ -125,42 +124,42 @@ class GrpcStreamCall:
 
 
 class GrpcConnection:
-    """Runs one connection; made by ``ClientServer`` after the client's preface was recognised."""
+    """Runs one connection. ``ClientServer`` creates it after detecting the HTTP/2 preface."""
 
     def __init__(self, front: ServerState, transport: Connection) -> None:
         self.front = front
         self.remote = transport.remote
         self.protocol = ServerConnection(front.limits.http2, front.routes, front.flusher.dirty)
         self.protocol.owner = self
-        #: Bytes that the kernel has not taken yet.
+        #: Bytes that the kernel has not accepted yet.
         self.backlog_bytes = 0
-        #: Unparked whenever the backlog has become empty.
+        #: Unparked whenever the backlog becomes empty.
         self.drained = trio.lowlevel.ParkingLot()
-        #: When the client was last heard of, in the member's monotonic seconds.
+        #: Monotonic time at which data was last received.
         self._begun = self.last_heard = front.world.clock.monotonic()
-        self._unread = (0, self.last_heard)  # bytes it had not read, and since when
+        self._unread = (0, self.last_heard)  # unread bytes, and since when
         self._transport = transport
         self._backlog: deque[memoryview] = deque()
         self._writing = False
         self._broken = False
         self._departing = False
-        self._ended = False  # the client has finished sending, or was too slow to greet
+        self._ended = False  # EOF, or the preface timed out
         self._nursery: trio.Nursery | None = None
 
     @property
     def client_common_name(self) -> str:
-        """Whom the client's certificate names; empty when there is none."""
+        """The common name of the client certificate, or "" if there is none."""
         return client_common_name(self._transport)
 
     async def run(self, first: bytes) -> None:
-        """Serve until the client leaves, the protocol ends it, or cancelled; closes the transport."""
+        """Serve until disconnect, protocol shutdown or cancellation, then close the transport."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 try:
                     await self._read(first)
                 finally:
-                    self._nursery = None  # no task may start from here on
+                    self._nursery = None  # no new tasks after this point
                     self.break_off()
                     if nursery.child_tasks:
                         nursery.cancel_scope.cancel()
@@ -185,7 +184,7 @@ class GrpcConnection:
         await self._part()
 
     def _take(self, data: bytes) -> bool:
-        """Serve what has arrived; False: there is a reason to pause, or to end."""
+        """Process received data. Return False if reading should pause or stop."""
         if not data:
             self._ended = True
             return False
@@ -200,7 +199,7 @@ class GrpcConnection:
         return not (protocol.closed or protocol.drained or self.backlog_bytes > front.limits.pause_bytes)
 
     async def _greeting(self) -> bytes:
-        """More of a greeting that came in pieces; b"" when it takes too long, or the client has gone."""
+        """Read more of a fragmented preface. Return b"" on timeout or disconnect."""
         limits, clock = self.front.limits, self.front.world.clock
         data = b""
         left = max(0.0, self._begun + limits.first_bytes_seconds - clock.monotonic())
@@ -209,7 +208,7 @@ class GrpcConnection:
         return data
 
     def depart(self) -> None:
-        """End a drained connection: its last bytes first, then the transport. Idempotent."""
+        """Flush and close a drained connection. Idempotent."""
         if not self._departing and not self._broken and self._nursery is not None:
             self._departing = True
             self._nursery.start_soon(self._depart)
@@ -219,12 +218,12 @@ class GrpcConnection:
             while self.backlog_bytes:
                 await self.drained.park()
             with contextlib.suppress(OSError, trio.ClosedResourceError):
-                self._transport.close_sending()  # the client closes then, and the reader ends
+                self._transport.close_sending()  # the client then closes, which ends the reader
             await trio.Event().wait()
         self.break_off()
 
     async def _part(self) -> None:
-        """Let the last bytes reach the client: a close with unread input would discard them."""
+        """Perform a lingering close; closing with unread input would discard the last response bytes."""
         with self.front.world.clock.timeout(self.front.limits.linger_seconds):
             while self.backlog_bytes:
                 await self.drained.park()
@@ -238,7 +237,7 @@ class GrpcConnection:
     # -- events ----------------------------------------------------------------------------------------
 
     def dispatch(self, events: list[Event]) -> None:
-        """Hand events to handlers and streams."""
+        """Dispatch protocol events to handlers and streams."""
         for event in events:
             kind = type(event)
             if kind is UnaryRequest:
@@ -286,7 +285,7 @@ class GrpcConnection:
     # -- output ----------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write the protocol's output: at once what the kernel takes, the rest through the writer."""
+        """Write the protocol's output without blocking, and hand the remainder to the writer task."""
         data = self.protocol.take_output()
         if self._broken or not data:
             return
@@ -306,14 +305,16 @@ class GrpcConnection:
         self._backlog.append(rest)
         self.backlog_bytes += len(rest)
         if self.backlog_bytes > self.front.limits.max_backlog_bytes:
-            self.front.world.probe.log("warn", "closing a client that does not read", remote=self.remote)
+            self.front.world.probe.log(
+                "warn", "closing a client connection that is not reading", remote=self.remote
+            )
             self.break_off()
         elif not self._writing and self._nursery is not None:
             self._writing = True
             self._nursery.start_soon(self._write)
 
     async def _write(self) -> None:
-        """Write the backlog; ends when it is empty."""
+        """Write the backlog until it is empty."""
         backlog = self._backlog
         clock = self.front.world.clock
         while backlog and not self._broken:
@@ -337,21 +338,21 @@ class GrpcConnection:
         self.drained.unpark_all()
 
     def stands_still(self, now: float) -> bool:
-        """It is behind, and has read nothing for a long time. To be asked again and again."""
+        """Return whether the client's backlog has stalled. Must be called periodically."""
         protocol = self.protocol
         if not protocol.is_behind or protocol.queued_bytes != self._unread[0]:
             self._unread = (protocol.queued_bytes, now)
         return now - self._unread[1] > self.front.limits.stall_seconds
 
     def _go_on(self) -> None:
-        """All is written: if more was held back, it is for the next turn."""
+        """After a complete write, schedule the output that the protocol held back."""
         if self.protocol.holds_back:
             self.protocol.resume()
             self.dispatch(self.protocol.take_events())
             self.front.flusher.request()
 
     def break_off(self) -> None:
-        """Close the transport now; the reader ends by itself. Idempotent."""
+        """Close the transport immediately, which ends the reader. Idempotent."""
         if not self._broken:
             self._broken = True
             self._backlog.clear()

@@ -1,9 +1,8 @@
-"""One write per dirty connection and turn.
+"""Write coalescing: one write per dirty connection per loop iteration.
 
-Answers are given in the middle of other work: while a batch of entries is applied, while a read is taken
-apart. Each only appends to its connection's output; the first one puts the connection on the ``dirty`` list.
-Whoever ends a turn (a reader after its read, the node's loop after a batch) calls ``flush``. A stream's
-task, of which hundreds may run in one turn, calls ``request`` instead: one flush follows them all.
+A response only appends to its connection's output buffer, and the first one adds the connection to ``dirty``.
+The reader calls ``flush`` after each read, and the node's loop after each batch. Stream tasks, hundreds of
+which may run in one iteration, call ``request`` instead, so that a single flush follows them all.
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ __all__ = ["Flusher", "OutputOwner"]
 
 
 class OutputOwner(Protocol):
-    """Who writes a connection's output: ``ServerConnection.owner``."""
+    """The writer of a connection's output (``ServerConnection.owner``)."""
 
     def flush(self) -> None:
-        """Write what there is without waiting; never raises for a broken connection."""
+        """Write the buffered output without blocking. Never raises for a broken connection."""
 
 
 class Flusher:
@@ -30,13 +29,13 @@ class Flusher:
     __slots__ = ("_requested", "_wake", "dirty")
 
     def __init__(self) -> None:
-        #: Connections with output; given to each ``ServerConnection``, never replaced.
+        #: Connections with pending output. Shared with each ``ServerConnection``, so never rebind it.
         self.dirty: list[ServerConnection] = []
         self._requested = False
         self._wake = trio.lowlevel.ParkingLot()
 
     def flush(self) -> None:
-        """Write once per dirty connection; never waits, never raises for a broken connection."""
+        """Write once per dirty connection without blocking. Never raises for a broken connection."""
         self._requested = False
         dirty = self.dirty
         if dirty:
@@ -46,17 +45,17 @@ class Flusher:
                 protocol.owner.flush()
 
     def request(self) -> None:
-        """Have ``flush`` called before long, once for all requests until then."""
+        """Schedule a ``flush``. Requests made before it runs are coalesced."""
         if not self._requested and self.dirty:
             self._requested = True
             self._wake.unpark_all()
 
     async def run(self) -> None:
-        """Serve ``request`` until cancelled."""
+        """Perform the requested flushes until cancelled."""
         while True:
             if self._requested:
                 self.flush()
-            if self._requested:  # by who was flushed, and has more
+            if self._requested:  # a flushed connection has more output
                 await trio.lowlevel.checkpoint()
             else:
                 await self._wake.park()

@@ -1,6 +1,6 @@
-"""The front door's metrics, asked for at each scrape: calls by method and status, bytes, connections.
+"""gRPC server metrics, collected at scrape time: calls by method and status, and bytes.
 
-The counts are kept where the calls end (``Route``), so that a request pays for one addition.
+The counters live on each ``Route``, so a request costs one increment.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ..state import ServerState
 
 __all__ = ["CODE_NAMES", "front_samples"]
 
-#: How grpc-go's metrics spell the status codes.
+#: Status code names as spelled in grpc-go's metrics.
 CODE_NAMES = {
     code: "OK" if code == 0 else code.name.title().replace("_", "").replace("Cancelled", "Canceled")
     for code in Status
@@ -31,17 +31,17 @@ _KINDS = {
 
 
 def _kind(path: str, route: Route) -> str:
-    """What grpc-go's metrics call the shape of a method."""
+    """Return grpc-go's ``grpc_type`` label for a method."""
     method = METHODS.get(path)
-    if method is None:  # a service of our own
+    if method is None:  # a Tercet-specific service
         return "bidi_stream" if route.streaming else "unary"
     return _KINDS[method.client_streaming, method.server_streaming]
 
 
 def front_samples(front: ServerState, under_way: Mapping[Route, int]) -> Iterator[Sample]:
-    """Samples for ``Metrics.add_source``; ``under_way`` has the calls that have no status yet.
+    """Yield samples for ``Metrics.add_source``. ``under_way`` counts the in-flight calls per route.
 
-    Every method is there from the start, so that "never called" is a zero; of the status codes, OK is.
+    Every method is reported with status OK from the start, so a method that was never called shows 0.
     """
     yield Sample("etcd_network_client_grpc_received_bytes_total", front.received_bytes)
     yield Sample("etcd_network_client_grpc_sent_bytes_total", front.sent_bytes)

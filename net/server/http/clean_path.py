@@ -1,6 +1,6 @@
-"""Paths with empty segments or dots: the client is sent to the same path without them, as by Go's servers.
+"""Redirect paths with empty or dot segments to their canonical form, as Go's HTTP server does.
 
-A client that joins its endpoint ``http://host:2379/`` and ``/version`` asks for ``//version``.
+For example, a client that joins ``http://host:2379/`` and ``/version`` requests ``//version``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _SAFE = "/$&+,:;=@"
 
 
 def tidied(path: str) -> str:
-    """The path without empty segments, ``.`` and ``..``; a slash at its end stays."""
+    """Return the path without empty, ``.`` and ``..`` segments. A trailing slash is kept."""
     kept: list[str] = []
     for segment in path.split("/"):
         if segment == "..":
@@ -27,7 +27,7 @@ def tidied(path: str) -> str:
 
 
 def redirect(request: Request) -> Response | None:
-    """Where to ask instead; None: the path is tidy, or no path (of a whole URL, or ``*``)."""
+    """Return a 301 response, or None if the target is canonical, an absolute URL or ``*``."""
     path = tidied(request.path)
     if path == request.path or not request.path.startswith("/"):
         return None

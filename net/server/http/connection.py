@@ -1,8 +1,7 @@
-"""HTTP/1.1 on the client and the peer port: the way to the pages (``http_pages``) and to the JSON gateway.
+"""HTTP/1.1 on the client and peer ports: routes requests to ``handlers`` and the JSON gateway.
 
-One connection is one ``h11`` state machine. Requests are served one after the other, keep-alive as the
-client wants it; heads and bodies are bounded, a silent client is let go, and nothing that arrives can do
-more than end its own connection.
+Each connection is one ``h11`` state machine and serves requests sequentially, with keep-alive. Header and
+body sizes are bounded, idle clients are disconnected, and bad input can only close its own connection.
 """
 
 from __future__ import annotations
@@ -59,8 +58,8 @@ __all__ = [
 ]
 
 HEAD_BYTES_MAX: Final = 64 * 1024
-BODY_BYTES_MAX: Final = 4 * 1024 * 1024  # a request of 1.5 MiB in base64, and room
-#: How long a client may take to send a request or to read on, or leave the connection unused.
+BODY_BYTES_MAX: Final = 4 * 1024 * 1024  # a 1.5 MiB request in base64, plus headroom
+#: Timeout for receiving a request, for each write, and for an idle connection.
 IDLE_SECONDS: Final = 120.0
 READ_BYTES: Final = 64 * 1024
 
@@ -74,15 +73,15 @@ def make_http1_handler(
     v2: V2Handlers | None = None,
     gate: StartupGate | None = None,
 ) -> Http1Handler:
-    """Make the handler of connections that speak HTTP/1.1.
+    """Return the handler for HTTP/1.1 connections.
 
     Args:
-        node: the member's ``net.node.node.Node``.
-        config: for the version it reports.
-        methods: the services behind the gateway; None makes the handler of the peer port, which tells
-            only the version and the members.
-        v2: the pages of API 2; None: there are none.
-        gate: holds requests for client data while it is closed; None: no request is held.
+        node: The member's ``net.node.node.Node``.
+        config: The member's configuration.
+        methods: The services behind the gateway. None selects the peer port's handler, which serves only the
+            version and the member list.
+        v2: The v2 API handlers, or None if the v2 API is disabled.
+        gate: Holds requests for client data while it is closed. None disables waiting.
     """
     pages = Handlers(node, config, methods, v2, gate)
     short: FastHandler | None = v2
@@ -94,18 +93,19 @@ def make_http1_handler(
 
 
 def make_metrics_handler(node: Any, config: MemberConfig, gate: StartupGate | None = None) -> Http1Handler:
-    """As ``make_http1_handler``, for an address that tells nothing but metrics and health."""
+    """Like ``make_http1_handler``, for a listener that serves only metrics and health checks."""
     return make_site_handler(MetricsHandler(node, config, None, gate=gate))
 
 
 def make_site_handler(
     site: Router, short_pages: FastHandler | None = None, gate: StartupGate | None = None
 ) -> Http1Handler:
-    """The handler of connections that ask for the pages of a site; see ``sparing_the_member``.
+    """Return a connection handler for a router, wrapped in ``sparing_the_member``.
 
     Args:
-        short_pages: what can be asked on the short way; None: everything takes the long one.
-        gate: a request on the general path waits for it, and gets 503 if it stays closed; None: no waiting.
+        short_pages: The fast-path handler. If None, every request takes the general path.
+        gate: A request on the general path waits for it and gets 503 if it stays closed. None disables
+            waiting.
     """
 
     async def handler(world: World, connection: Connection, first_bytes: bytes) -> None:
@@ -114,7 +114,7 @@ def make_site_handler(
             return
         config = site.config
 
-        def allowed(host: str) -> bool:  # asked when hands were shaken
+        def allowed(host: str) -> bool:  # called after the TLS handshake
             return getattr(connection, "secure", False) or allowed_host(config.host_whitelist, host)
 
         headers = "".join(f"{name}: {value}\r\n" for name, value in cors_headers(config.cors, ""))
@@ -129,7 +129,7 @@ def make_site_handler(
 
 
 def only_http(world: World, handler: Http1Handler) -> Callable[[Connection], Awaitable[None]]:
-    """How to serve connections to an address where nothing but HTTP is spoken."""
+    """Return the serve function for an HTTP-only listener."""
 
     async def serve(connection: Connection) -> None:
         await handler(world, connection, b"")
@@ -138,7 +138,7 @@ def only_http(world: World, handler: Http1Handler) -> Callable[[Connection], Awa
 
 
 class _Exchange:
-    """One connection."""
+    """Serves one connection on the general path."""
 
     def __init__(self, world: World, connection: Connection, pages: Router, gate: StartupGate | None) -> None:
         self._world = world
@@ -146,14 +146,14 @@ class _Exchange:
         self._pages = pages
         self._gate = gate
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
-        self._left = False  # a stream broke off, most often since the client has ended its side
-        self._method = ""  # of the request under way; "" before its head is known
-        self._origin = ""  # the page it comes from; "" when it comes from none
+        self._left = False  # a stream was aborted, usually by a client disconnect
+        self._method = ""  # of the current request; "" until its headers are parsed
+        self._origin = ""  # the Origin header, or ""
 
     async def serve(self, first_bytes: bytes, *, once: bool = False) -> bytes | None:
-        """Serve requests until either side ends the connection: None.
+        """Serve requests until either side closes the connection, then return None.
 
-        ``once``: only the next one; the bytes that came after it, if the connection goes on.
+        With ``once``, serve one request and return the bytes that follow it if the connection stays open.
         """
         try:
             if first_bytes:
@@ -163,15 +163,15 @@ class _Exchange:
                     return self._http.trailing_data[0]
                 self._http.start_next_cycle()
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # the client has gone
-        except h11.LocalProtocolError as problem:  # our own answer: wrong, but no reason to stop the member
+            pass  # the client disconnected
+        except h11.LocalProtocolError as problem:  # an invalid response must not stop the member
             self._world.probe.log(
-                "error", "cannot answer an HTTP request", remote=self._connection.remote, error=str(problem)
+                "error", "failed to send an HTTP response", remote=self._connection.remote, error=str(problem)
             )
         return None
 
     async def _one_request(self) -> bool:
-        """Serve one request; whether the connection may be used again."""
+        """Serve one request and return whether the connection can be reused."""
         self._method = ""
         try:
             with self._world.clock.timeout(IDLE_SECONDS) as patience:
@@ -280,7 +280,7 @@ class _Exchange:
         await self._send(h11.EndOfMessage())
 
     async def _unless_gone(self, answer: Awaitable[list[bytes]]) -> list[bytes] | None:
-        """Wait for an answer that may take long; None when the client ends its side first."""
+        """Wait for a slow response. Return None if the client disconnects first."""
         body: list[bytes] | None = None
         failure: GatewayFailure | None = None
         async with trio.open_nursery() as nursery:
@@ -288,7 +288,7 @@ class _Exchange:
             try:
                 body = await answer
             except GatewayFailure as problem:
-                failure = problem  # raised below: inside the nursery it would become a group
+                failure = problem  # re-raised below, to avoid an ExceptionGroup
             nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
@@ -312,20 +312,20 @@ class _Exchange:
         await self._send(h11.EndOfMessage(headers=[("Grpc-Trailer-Content-Type", "application/grpc")]))
 
     async def _stream(self, gateway: Gateway, request: Request) -> None:
-        """A stream of lines; it ends when the service or the client does."""
+        """Stream JSON lines until the service finishes or the client disconnects."""
         produce = partial(
             gateway.stream, request.path, request.body, metadata_of(request.headers), request.remote
         )
         failure = await self._while_there(produce, self._response(200, [JSON, _FROM_GRPC, CHUNKED]))
         if self._left:
-            return  # perhaps in the middle of a line: whatever followed could not be read
+            return  # possibly in mid-line, so nothing more can be sent
         if failure is not None and self._http.our_state is h11.SEND_RESPONSE:
             await self._fail(failure, request)
         elif self._http.our_state is h11.SEND_BODY:
             await self._send(h11.EndOfMessage())
 
     async def _converse(self, gateway: Gateway, request: Request) -> None:
-        """A stream through a WebSocket; the connection ends with it."""
+        """Serve a streaming method over a WebSocket. The connection ends with the stream."""
         config = self._pages.config  # with reject_cross_origin, _admit has checked the origin
         if self._origin and not config.reject_cross_origin and not cors_headers(config.cors, self._origin):
             raise plain_error(403, "Forbidden")
@@ -338,13 +338,13 @@ class _Exchange:
             with suppress(OSError, trio.ClosedResourceError):
                 message = await socket.receive()
             if message is None:
-                scope.cancel()  # who closes a WebSocket listens no more
+                scope.cancel()  # a WebSocket has no half-close
             return message
 
         async def write(line: bytes) -> None:
             try:
                 await socket.send(line.decode().rstrip("\n"))
-            except (OSError, trio.ClosedResourceError):  # not raised through the service: see _while_there
+            except (OSError, trio.ClosedResourceError):  # do not raise through the service; see _while_there
                 scope.cancel()
                 await trio.lowlevel.checkpoint()
 
@@ -357,7 +357,7 @@ class _Exchange:
             await socket.close()
 
     async def _send_bit_by_bit(self, answer: StreamedResponse) -> None:
-        """The head at once, the body as it comes."""
+        """Send the headers immediately and the body as it is produced."""
         head = self._response(answer.status, [*answer.headers, CHUNKED])
         try:
             await self._send(head)
@@ -368,9 +368,9 @@ class _Exchange:
             await self._send(h11.EndOfMessage())
 
     async def _while_there(self, produce: Produce, head: h11.Response) -> GatewayFailure | None:
-        """Have a body produced until it ends or the client leaves; the failure that ended it, if any.
+        """Stream a body until it ends or the client disconnects. Return the failure, if any.
 
-        The head goes before the first piece, if it has not been sent.
+        ``head`` is sent before the first chunk unless it has already been sent.
         """
 
         async def write(piece: bytes) -> None:
@@ -379,7 +379,7 @@ class _Exchange:
                     await self._send(head)
                 await self._send(h11.Data(data=piece))
             except (OSError, trio.ClosedResourceError):
-                # Not raised through the service: out of a nursery of its own it would come as a group.
+                # Do not raise through the service: its nursery would wrap the error in an ExceptionGroup.
                 self._left = True
                 nursery.cancel_scope.cancel()
                 await trio.lowlevel.checkpoint()
@@ -391,13 +391,13 @@ class _Exchange:
                 await produce(write)
             except GatewayFailure as problem:
                 failure = problem
-            except OSError:  # the body breaks off: to end it properly would make it look whole
+            except OSError:  # abort, so that the truncated body does not look complete
                 self._left = True
             nursery.cancel_scope.cancel()
         return failure
 
     async def _watch_for_the_end(self, scope: trio.CancelScope) -> None:
-        """Cancel the stream when the client ends its side; early bytes of a next request are kept."""
+        """Cancel ``scope`` when the client disconnects. Pipelined bytes are kept."""
         early = 0
         try:
             while early <= HEAD_BYTES_MAX:
@@ -425,7 +425,7 @@ class _Exchange:
         await self._send_parts(data)
 
     async def _refuse(self, answer: Response) -> None:
-        """Answer a request that is not served; the connection ends when its body was not read."""
+        """Send an error response. The connection closes if the request body was not fully read."""
         if self._http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return
         headers = [*answer.headers, ("Content-Length", str(len(answer.body)))]
@@ -440,12 +440,12 @@ class _Exchange:
         await self._send_parts(self._http.send(event) or b"")
 
     async def _send_parts(self, data: bytes) -> None:
-        """Send to a client that reads. ``OSError``: it has gone, or takes none of the answer that we hold."""
+        """Send data in parts. Raises ``OSError`` if the client disconnects or stops reading."""
         for start in range(0, len(data), SENT_BYTES):
             with self._world.clock.timeout(IDLE_SECONDS) as patience:
                 await self._connection.send_all(data[start : start + SENT_BYTES])
             if patience.cancelled_caught:
-                raise TimeoutError("the client does not read")
+                raise TimeoutError("the client is not reading")
 
     def _response(self, status: int, headers: Headers) -> h11.Response:
         cors: Headers = []
@@ -458,5 +458,5 @@ class _Exchange:
 
 
 def _reason(problem: h11.RemoteProtocolError) -> str:
-    """What is wrong with a request, without the bytes themselves: there may be a token among them."""
+    """Describe a protocol error without quoting the request bytes, which may contain a token."""
     return re.split(r"[:(]| b'", str(problem), maxsplit=1)[0].strip()

@@ -21,7 +21,7 @@ _EVERYBODY: Final = [*_METHODS, ("Access-Control-Allow-Origin", "*")]
 
 
 def cors_headers(origins: Sequence[str], origin: str) -> list[tuple[str, str]]:
-    """The headers that let a page of ``origin`` ("" for no page) read the answer; none when it may not."""
+    """Return the CORS headers for ``origin`` ("" if absent), or [] if it is not allowed."""
     if not origins or "*" in origins:
         return _EVERYBODY
     if origin and origin in origins:
@@ -39,18 +39,18 @@ def allowed_origin(origins: Sequence[str], origin: str, host: str) -> bool:
 
 
 def host_name(header: str) -> str:
-    """The name in a Host header, without its port and brackets."""
+    """Return the host name of a Host header, without port or brackets."""
     name, colon, port = header.rpartition(":")
     return (name if colon and port.isdigit() else header).strip("[]")
 
 
 def allowed_host(hosts: Sequence[str], header: str) -> bool:
-    """Whether plain requests may name this host."""
+    """Return whether plaintext requests may use this Host header."""
     return not hosts or "*" in hosts or host_name(header) in hosts
 
 
 def host_refusal(header: str) -> str:
-    """What etcd answers to a request that names another host."""
+    """Return etcd's error text for an unlisted Host header."""
     return f"""
 etcd received your request, but the Host header was unrecognized.
 

@@ -1,6 +1,6 @@
-"""``/debug/vars`` and ``/config/local/log``: how an operator looks into a member, and makes it talk more.
+"""Debug endpoints: ``/debug/vars`` shows the Raft status and ``/config/local/log`` sets the log level.
 
-The first shows what etcd's page shows of Raft; what it tells of Go's memory has no counterpart here.
+etcd's ``/debug/vars`` also includes Go memory statistics, which have no equivalent here.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ __all__ = ["InvalidLogLevel", "set_log_level", "variables"]
 
 
 class InvalidLogLevel(ValueError):
-    """The body of a request names no level."""
+    """The request body does not specify a valid log level."""
 
 
 class _Level(msgspec.Struct):
@@ -26,7 +26,7 @@ class _Level(msgspec.Struct):
 
 
 def variables(node: Any) -> bytes:
-    """The JSON of ``/debug/vars``."""
+    """Return the JSON body of ``/debug/vars``."""
     state = "StateLeader" if node.is_leader else "StateLearner" if node.is_learner else "StateFollower"
     raft = {
         "id": f"{node.member_id:x}",
@@ -40,9 +40,9 @@ def variables(node: Any) -> bytes:
 
 
 def set_log_level(probe: Probe, body: bytes) -> None:
-    """Log from the level on that the body names, ``{"Level":"DEBUG"}``.
+    """Set the log level from a body such as ``{"Level":"DEBUG"}``.
 
-    Raises ``InvalidLogLevel``; a probe without levels of its own is left as it is.
+    Raises ``InvalidLogLevel`` for a bad body. Does nothing if the probe has no log level.
     """
     try:
         asked = msgspec.json.decode(body, type=_Level).Level

@@ -1,10 +1,9 @@
-"""The short way of HTTP/1.1: a small request that is there in one piece, answered with one write.
+"""The HTTP/1.1 fast path: small, fully buffered requests, each served with a single write.
 
-Scripts and services send the same few headers again and again, so a block of headers is read once for each
-connection and then recognised by its bytes; no parser runs, and no task waits for an answer. So is a whole
-head, request line and all, if its page says how to answer the next one (``FastRequest.again``). Whatever is
-out of the ordinary (another version, a body in chunks, a header that asks for something, a page that is not
-served here) is left to the long way, ``http``, request by request.
+Clients repeat the same headers, so each header block is parsed once per connection and then looked up by its
+bytes. No parser runs and no task waits for the response. If the handler sets ``FastRequest.again``, the
+request line is cached too. Anything unusual (another HTTP version, a chunked body, an unknown header, an
+unsupported path) falls back to the general path in ``connection``, one request at a time.
 """
 
 from __future__ import annotations
@@ -33,31 +32,32 @@ __all__ = [
     "Reply",
 ]  # fmt: skip
 
-#: Larger requests take the long way.
+#: Larger requests take the general path.
 REQUEST_BYTES_MAX: Final = 64 * 1024
-#: How long a client may leave its connection unused, at least; at most half as long again.
+#: Idle timeout. A connection is closed after 1 to 1.5 times this duration.
 IDLE_SECONDS: Final = 120.0
-_HEADS_KEPT: Final = 32  # of one connection
-_HEAD_KEPT: Final = 4096  # bytes; longer ones are read anew each time
-_AGAIN_KEPT: Final = 1024  # with the request line
-#: Of an answer at once: more than TLS encrypts at once, and may still owe.
+_HEADS_KEPT: Final = 32  # per connection
+_HEAD_KEPT: Final = 4096  # bytes; longer header blocks are not cached
+_AGAIN_KEPT: Final = 1024  # bytes, including the request line
+#: Bytes per write. Must exceed what the TLS layer encrypts and buffers at a time.
 SENT_BYTES: Final = 256 * 1024
-#: Go's servers say the length of a body only when it fits into their buffer.
+#: Go's HTTP server sends Content-Length only if the body fits in its buffer.
 BUFFER_BYTES: Final = 2048
 
 
 class Reply(Protocol):
-    """How to answer a request, once."""
+    """Sends the response to a request. Call it once."""
 
     def __call__(self, status: int, headers: bytes, body: bytes, trailers: bytes = b"", /) -> None:
-        """Answer at once; headers and trailers are lines with their ends."""
+        """Send the response immediately. Headers and trailers are CRLF-terminated lines."""
 
 
-#: Makes the pieces of a long body.
+#: Produces the chunks of a large body.
 Pieces: TypeAlias = Callable[[], Awaitable[list[bytes]]]
-#: Gives the body that was promised; b"": there is none.
+#: Sends the deferred body; b"" for an empty one.
 Keep: TypeAlias = Callable[[bytes], None]
-#: Sends a head now; its second argument is called when the body was given, or the client has gone before.
+#: Sends the headers now and defers the body. The callback runs when the body is sent or the client
+#: disconnects.
 Promise: TypeAlias = Callable[[bytes, Callable[[], None]], Keep]
 
 _STATUS: Final[Mapping[int, bytes]] = {
@@ -65,7 +65,7 @@ _STATUS: Final[Mapping[int, bytes]] = {
 }
 _NOT_ASCII: Final = re.compile(rb"[\x80-\xff]")
 _CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
-#: Headers that ask for nothing, or for nothing that the short way does not know.
+#: Headers that the fast path understands or can safely ignore.
 _PLAIN: Final = frozenset(
     {b"accept", b"accept-encoding", b"accept-language", b"cache-control", b"connection", b"content-length",
      b"content-type", b"host", b"keep-alive", b"pragma", b"user-agent", b"authorization"}
@@ -73,13 +73,14 @@ _PLAIN: Final = frozenset(
 
 
 class FastRequest:
-    """A request: method, path and query as they came, and the body.
+    """A request with its raw method and target, and its body.
 
-    ``metadata``: see ``inner_call.metadata_of``. ``reply_in_pieces``: for a body that takes long to make.
-    ``promise``: send the head now, and the body when there is one.
+    ``metadata`` comes from ``loopback_call.metadata_of``. Use ``reply_in_pieces`` for a body that is slow to
+    produce, and ``promise`` to send the headers now and the body later.
 
-    ``again`` may be set by who takes the request: it answers the next one with the same head, given its body;
-    False: that one must take the long way. It is kept, and should not keep this request.
+    The handler may set ``again`` to a function that serves later requests with identical headers, given their
+    body, and returns False to fall back to the general path. It is cached, so it must not reference this
+    request.
     """
 
     __slots__ = (
@@ -106,14 +107,14 @@ class FastRequest:
 
 
 class FastHandler(Protocol):
-    """What can be asked on the short way."""
+    """A handler for fast-path requests."""
 
     def take(self, request: FastRequest, reply: Reply) -> bool:
-        """Answer a request with ``reply``, now or later; False: it must take the long way."""
+        """Respond through ``reply``, now or later, or return False to use the general path."""
 
 
 class _Head:
-    """What a block of headers says."""
+    """A parsed header block."""
 
     __slots__ = ("content_type", "length", "metadata")
 
@@ -124,7 +125,7 @@ class _Head:
 
 
 def _read_head(block: bytes, allowed: Callable[[str], bool]) -> _Head | None:
-    """None: the long way must look at it."""
+    """Parse a header block. Return None if it needs the general path."""
     found: dict[bytes, bytes] = {}
     for line in block.split(b"\r\n")[1:]:
         name, colon, value = line.partition(b":")
@@ -145,17 +146,17 @@ def _read_head(block: bytes, allowed: Callable[[str], bool]) -> _Head | None:
 
 
 def _escaped(data: bytes) -> bytes:
-    """A request whose first line has escapes for what is not ASCII; curl sends such letters as they are."""
+    """Percent-encode non-ASCII bytes in the request line, which curl sends unescaped."""
     line, end, rest = data.partition(b"\r\n")
     return data if line.isascii() else _NOT_ASCII.sub(lambda one: b"%%%02X" % ord(one[0]), line) + end + rest
 
 
 class FastPath:
-    """One connection.
+    """Serves one connection on the fast path.
 
     Args:
-        allowed: whether a request may name this host.
-        headers: lines that every answer begins with.
+        allowed: Returns whether a Host header is allowed.
+        headers: Header lines to include in every response.
     """
 
     def __init__(
@@ -172,33 +173,33 @@ class FastPath:
         self._allowed = allowed
         self._headers = headers
         self._heads: dict[bytes, _Head | None] = {}
-        #: By whole heads: how long the body is, and what answers it.
+        #: Maps a request line plus headers to the body length and the cached handler.
         self._known: dict[bytes, tuple[int, Callable[[bytes], bool]]] = {}
-        self._data = b""  # received, and not served yet
-        self._ended = False  # the client has finished sending
+        self._data = b""  # received but not yet served
+        self._ended = False  # the client sent EOF
         self._answered = True
-        self._moved = 0.0  # when the request under way came, or the client last took a part of its answer
-        self._woken: trio.Event | None = None  # set with an answer that the next request waits for
-        self._leave: Callable[[], None] | None = None  # an answer is promised: called when that is over
-        self._unsent = b""  # of its head
+        self._moved = 0.0  # time of the last request or write progress
+        self._woken: trio.Event | None = None  # set when the response that blocks the next request is sent
+        self._leave: Callable[[], None] | None = None  # cleanup callback of a deferred response
+        self._unsent = b""  # remainder of its headers
         self._hearing = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
-        self._second = 0  # for which ``_date`` is right
+        self._second = 0  # the second that ``_date`` represents
         self._date = b""
 
     async def serve(self, data: bytes) -> bytes | None:
-        """Serve requests; what the long way must take, or None: the connection has ended."""
+        """Serve requests. Return the bytes for the general path, or None if the connection ended."""
         self._data = data
         self._moved = self._clock.monotonic()
         left: bytes | None = None
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
-                with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # the client has gone
+                with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # the client disconnected
                     left = await self._serve_while_used()
             finally:
-                self._nursery = None  # an answer may still come, from the node's own task
-                self._known.clear()  # they hold this connection, in a circle
+                self._nursery = None  # the node's task may still respond later
+                self._known.clear()  # break the reference cycle
                 self._release()
             nursery.cancel_scope.cancel()
         return left
@@ -229,7 +230,7 @@ class FastPath:
                     return None
 
     def _arrived(self, data: bytes) -> bool:
-        """Serve a request that comes alone and whole; False: there is more to see to."""
+        """Serve a single complete request inline. Return False if the connection's task must take over."""
         if self._answered and not self._data and data:
             taken = self._take(data)
             if taken == len(data):
@@ -246,7 +247,7 @@ class FastPath:
             self._woken = None
 
     def _take(self, data: bytes) -> int:
-        """Take the first request in ``data``: its length; 0: it is not whole; -1: not for the short way."""
+        """Serve the first request; return its length, 0 if incomplete, or -1 for the general path."""
         end = data.find(b"\r\n\r\n")
         known = self._known.get(data[: end + 4])
         if known is None:
@@ -262,7 +263,7 @@ class FastPath:
         return -1
 
     def _take_new(self, data: bytes, end: int) -> int:
-        """As ``_take``, for a head that ends at ``end`` and has not been seen lately."""
+        """Like ``_take``, for uncached headers that end at ``end``."""
         if end < 0:
             return -1 if len(data) > REQUEST_BYTES_MAX else 0
         line_end = data.find(b"\r\n")
@@ -297,7 +298,7 @@ class FastPath:
         return head
 
     def _head(self, status: int, headers: bytes, framing: bytes, body: bytes = b"") -> bytes:
-        """The head of an answer, with the body behind it."""
+        """Return the status line and headers, followed by ``body``."""
         now = int(self._clock.wall())
         if now != self._second:
             self._second, self._date = now, f"Date: {formatdate(now, usegmt=True)}\r\n\r\n".encode()
@@ -311,7 +312,7 @@ class FastPath:
         self._send_last(self._head(status, headers, framing, body))
 
     def _send_last(self, data: bytes) -> None:
-        """Send the last of an answer."""
+        """Send the final part of a response."""
         taken = self._try_send(data)
         if taken == len(data):
             self._done()
@@ -319,11 +320,11 @@ class FastPath:
             self._nursery.start_soon(self._send_rest, data[taken:])
 
     def _try_send(self, data: bytes) -> int:
-        """Send what is taken at once: so many bytes."""
+        """Send without blocking and return the number of bytes accepted."""
         try:
             return self._connection.try_send(data)
         except (OSError, trio.ClosedResourceError):
-            return len(data)  # the reader will notice, too
+            return len(data)  # the reader will see the error too
 
     def _done(self) -> None:
         self._answered = True
@@ -337,14 +338,14 @@ class FastPath:
         return self._keep
 
     def _keep(self, body: bytes) -> None:
-        """Give what was promised, unless the client has gone."""
+        """Send the deferred body, unless the client has disconnected."""
         if self._leave is not None:
             self._release()
             self._moved = self._clock.monotonic()
             chunk = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
             self._send_last(self._unsent + chunk + b"0\r\n\r\n")
             if self._data:
-                self._hearing.cancel()  # the next request is here already
+                self._hearing.cancel()  # the next request is already buffered
 
     def _release(self) -> None:
         leave, self._leave = self._leave, None
@@ -365,13 +366,13 @@ class FastPath:
         self._done()
 
     async def _send_rest(self, data: bytes) -> None:
-        """What the kernel did not take at once."""
+        """Send the data that the kernel did not accept immediately."""
         with suppress(OSError, trio.ClosedResourceError):
             await self._send(data)
         self._done()
 
     async def _send(self, data: bytes) -> None:
-        """Send in parts, each of which shows that the client still reads."""
+        """Send in parts, resetting the idle timer after each."""
         for start in range(0, len(data), SENT_BYTES):
             await self._connection.send_all(data[start : start + SENT_BYTES])
             self._moved = self._clock.monotonic()

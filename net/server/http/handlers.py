@@ -1,6 +1,6 @@
-"""The pages of the client port, the peer port and the port for metrics: version, health, metrics, members.
+"""HTTP endpoints of the client, peer and metrics ports: version, health, metrics and members.
 
-A page is a function of the request and the member; ``http`` brings requests and takes the answers away.
+Handlers map a request to a response; ``connection`` does the I/O.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ __all__ = [
 ]
 
 Headers: TypeAlias = list[tuple[str, str]]
-#: Sends pieces of a body with the function that it is given.
+#: Streams a body by calling the given function with each chunk.
 Produce: TypeAlias = Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[None]]
 
 TEXT: Final = ("Content-Type", "text/plain; charset=utf-8")
@@ -50,7 +50,7 @@ _NO_SNIFF: Final = ("X-Content-Type-Options", "nosniff")
 
 
 class Response(Exception):
-    """A whole response, raised from wherever it is known."""
+    """A complete response. Handlers may return it or raise it."""
 
     def __init__(self, status: int, headers: Headers, body: bytes = b"") -> None:
         super().__init__(status)
@@ -60,12 +60,12 @@ class Response(Exception):
 
 
 class StreamedResponse(Response):
-    """A response whose body comes bit by bit.
+    """A response with a streamed body.
 
     Args:
-        produce: is given how to send a piece, and returns at the end; cancelled when the client leaves. When
-            it raises ``OSError`` the connection ends, so that nobody takes the body for whole.
-        end: called in any case, also when nothing could be sent.
+        produce: Writes the body and is cancelled if the client disconnects. If it raises ``OSError``, the
+            connection is aborted so that the body does not look complete.
+        end: Always called afterwards, even if nothing was sent.
     """
 
     def __init__(self, status: int, headers: Headers, produce: Produce, end: Callable[[], None]) -> None:
@@ -75,17 +75,17 @@ class StreamedResponse(Response):
 
 
 def plain_error(status: int, text: str, extra: Headers | None = None) -> Response:
-    """A page of text alone; ``extra``: headers before its own."""
+    """Return a plain-text error response. The ``extra`` headers come first."""
     return Response(status, [*(extra or []), TEXT, _NO_SNIFF], f"{text}\n".encode())
 
 
 class Request:
-    """A request with its body, as the pages want it."""
+    """A parsed request with its body."""
 
     __slots__ = ("body", "headers", "method", "path", "query", "remote", "search", "target")
 
     def __init__(self, event: h11.Request, remote: str) -> None:
-        self.target = event.target.decode("ascii", "replace")  # path and query as they came
+        self.target = event.target.decode("ascii", "replace")  # raw path and query
         path, _, self.search = self.target.partition("?")
         self.method = event.method.decode("ascii", "replace")
         self.path = unquote(path)
@@ -96,7 +96,7 @@ class Request:
 
 
 class Router(Protocol):
-    """What is served on a port: pages, and perhaps a gateway."""
+    """The endpoints of one port, and its gateway if it has one."""
 
     @property
     def gateway(self) -> Gateway | None: ...
@@ -105,18 +105,18 @@ class Router(Protocol):
     def config(self) -> MemberConfig: ...
 
     async def answer(self, world: World, request: Request) -> Response:
-        """The response to anything but a gateway call."""
+        """Return the response to a request that is not a gateway call."""
 
 
 class V2Handlers(FastHandler, Protocol):
-    """The pages of API 2."""
+    """The handlers of the v2 API."""
 
     async def answer(self, world: World, request: Request) -> Response:
-        """The response to a request below ``/v2/``."""
+        """Return the response to a request under ``/v2/``."""
 
 
 class Handlers:
-    """What there is to see, and the gateway."""
+    """The endpoints of the client port, or of the peer port if ``methods`` is None."""
 
     def __init__(
         self,
@@ -133,14 +133,14 @@ class Handlers:
         console: Any = getattr(methods, "console", None)
         self._console: Callable[[World, Request], Awaitable[Response]] | None = console and console.answer
         self._metrics: Metrics | None = None
-        self._scrapes = 0  # under way
+        self._scrapes = 0  # in flight
         streams = config.max_concurrent_streams
         bound = streams if 0 < streams < UNBOUNDED_STREAMS else None
         newer = SINCE_3_5 if config.reported_version.startswith("3.4.") else ()
         self.gateway = Gateway(methods, max_calls=bound, left_out=newer) if methods is not None else None
 
     async def answer(self, world: World, request: Request) -> Response:
-        """The response to anything but a gateway call."""
+        """Return the response to a request that is not a gateway call."""
         path = request.path
         if self.gateway is None:
             return self._peer_page(request)
@@ -242,7 +242,7 @@ class Handlers:
 
     async def _metrics_page(self, world: World) -> Response:
         metrics = getattr(world.probe, "metrics", None)
-        if not isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
+        if not isinstance(metrics, Metrics):  # a simulated member has no metrics registry
             return plain_error(404, "404 page not found")
         if self._metrics is not metrics:
             self._metrics = metrics
@@ -258,7 +258,7 @@ class Handlers:
 
 
 class MetricsHandler(Handlers):
-    """The pages of ``--listen-metrics-urls``."""
+    """The endpoints of ``--listen-metrics-urls``."""
 
     async def answer(self, world: World, request: Request) -> Response:
         if request.path == "/metrics":

@@ -1,7 +1,7 @@
-"""Is this member well? The checks behind ``/health``, ``/livez`` and ``/readyz``, as etcd names them.
+"""The health checks behind ``/health``, ``/livez`` and ``/readyz``, with etcd's names.
 
-``/health`` is the old question (no alarm, a leader, a linearizable read within a second). ``/livez`` asks
-only whether the process answers reads by itself, ``/readyz`` whether it should get traffic.
+``/health`` requires no alarm, a leader, and a linearizable read within 1 second. ``/livez`` checks only that
+the process can serve local reads. ``/readyz`` checks whether the member should receive traffic.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from ..startup_gate import StartupGate
 
 __all__ = ["ALARM_NAMES", "CHECKS", "READ_SECONDS", "HealthChecks", "health_body"]
 
-#: How long the read of a health check may take.
+#: Timeout of a health check's read.
 READ_SECONDS: Final = 1.0
 ALARM_NAMES: Final = {1: "NOSPACE", 2: "CORRUPT"}
-#: The checks of the two newer questions, in etcd's order.
+#: The checks of each endpoint, in etcd's order.
 CHECKS: Final = {
     "livez": ("serializable_read",),
     "readyz": ("data_corruption", "serializable_read", "linearizable_read"),
@@ -30,14 +30,14 @@ CHECKS: Final = {
 
 
 class HealthChecks:
-    """The checks of one member; each gives "" when all is well, otherwise the reason."""
+    """The health checks of one member. Each returns "" on success, or the reason for the failure."""
 
     def __init__(self, node: Any, gate: StartupGate | None) -> None:
         self._node = node
         self._gate = gate
 
     async def health(self, world: World, *, serializable: bool, exclude: Iterable[str]) -> str:
-        """The reason why this member is not healthy, "" when it is."""
+        """Run the ``/health`` check."""
         left_out = tuple(exclude)
         for name in self._alarms():
             if name not in left_out:
@@ -57,10 +57,10 @@ class HealthChecks:
             return "alarm activated: CORRUPT" if "CORRUPT" in self._alarms() else ""
         if endpoint == "readyz" and self._gate is not None and not self._gate.is_open:
             return NOT_READY.message
-        return ""  # serializable_read: this code runs, so the state machine can be read
+        return ""  # serializable_read: passes whenever the event loop is running
 
     async def linearizable_read(self, world: World) -> str:
-        """Whether a quorum confirms this member's state within ``READ_SECONDS``, and the disk its writes."""
+        """Check that the disk is not stalled and that ReadIndex succeeds within ``READ_SECONDS``."""
         if complaint := self._node.disk_watch.complaint:
             return str(complaint)
         finished = trio.Event()
@@ -82,7 +82,7 @@ class HealthChecks:
 
 
 def health_body(config: MemberConfig, reason: str) -> str:
-    """The JSON of ``/health``; the reason is a field since 3.5."""
+    """Return the JSON body of ``/health``. The reason field exists since etcd 3.5."""
     state = "false" if reason else "true"
     if config.reported_version.startswith("3.4."):
         return f'{{"health":"{state}"}}'

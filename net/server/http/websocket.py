@@ -1,10 +1,9 @@
-"""The gateway's streams through a WebSocket: a JSON request a message, an answer a message.
+"""Gateway streams over a WebSocket, with one JSON request or response per message.
 
-As etcd's own (grpc-websocket-proxy): messages follow each other in both directions for as long as both sides
-like, so one watch stream can have watches added and cancelled. A browser, which cannot choose headers, names
-its token as a protocol: ``new WebSocket(url, ["Bearer", token])``.
+As in etcd (grpc-websocket-proxy), the stream is bidirectional, so a client can add and cancel watches on it.
+A browser cannot set headers and passes its token as a subprotocol: ``new WebSocket(url, ["Bearer", token])``.
 
-Source: RFC 6455; the frames are ``wsproto``'s.
+Source: RFC 6455. Framing is done by ``wsproto``.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from tercet.net.world import Connection
 
 __all__ = ["MESSAGE_BYTES_MAX", "WebSocket", "accepting_headers", "asks_for_web_socket", "with_token"]
 
-#: Of one message; longer ones end the connection.
+#: A larger message closes the connection.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 _READ_BYTES: Final = 64 * 1024
 _BEARER: Final = "Bearer"
@@ -30,7 +29,7 @@ _TOO_BIG: Final = 1009
 
 
 def asks_for_web_socket(method: str, headers: Mapping[str, str]) -> bool:
-    """Whether a request is the beginning of a WebSocket that can be accepted."""
+    """Return whether the request is a valid WebSocket upgrade."""
     return (
         method == "GET"
         and headers.get("upgrade", "").lower() == "websocket"
@@ -44,7 +43,7 @@ def _protocols(headers: Mapping[str, str]) -> list[str]:
 
 
 def accepting_headers(headers: Mapping[str, str]) -> list[tuple[str, str]]:
-    """What the answer 101 says."""
+    """Return the headers of the 101 response."""
     token = generate_accept_token(headers["sec-websocket-key"].encode()).decode()
     accepting = [("Upgrade", "websocket"), ("Connection", "Upgrade"), ("Sec-WebSocket-Accept", token)]
     if _protocols(headers)[0] == _BEARER:
@@ -53,7 +52,7 @@ def accepting_headers(headers: Mapping[str, str]) -> list[tuple[str, str]]:
 
 
 def with_token(headers: Mapping[str, str]) -> dict[str, str]:
-    """The headers, with the token that stands among the protocols, if it does."""
+    """Return the headers, adding Authorization if the subprotocols carry a token."""
     protocols = _protocols(headers)
     if protocols[0] == _BEARER and len(protocols) == 2:
         return {**headers, "authorization": f"{_BEARER} {protocols[1]}"}
@@ -61,16 +60,16 @@ def with_token(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 class WebSocket:
-    """One connection after its handshake; ``early``: what the client sent right behind it."""
+    """A WebSocket after its handshake. ``early`` is the data that arrived with the handshake."""
 
     def __init__(self, connection: Connection, early: bytes) -> None:
         self._connection = connection
         self._frames = Frames(ConnectionType.SERVER, trailing_data=early)
         self._closed = False
-        self._sending = trio.Lock()  # a frame is not cut by the answer to a ping
+        self._sending = trio.Lock()  # keeps a pong from interleaving with another frame
 
     async def receive(self) -> bytes | None:
-        """The next message; None when the client has closed or gone. Pings are answered on the way."""
+        """Return the next message, or None once the client has closed. Responds to pings."""
         parts: list[bytes] = []
         size = 0
         while not self._closed:
@@ -98,18 +97,18 @@ class WebSocket:
         return None
 
     async def send(self, text: str) -> None:
-        """Send one message; raises ``OSError`` when the client has gone."""
+        """Send one message. Raises ``OSError`` if the client has disconnected."""
         if not self._closed:
             await self._send(self._frames.send(TextMessage(data=text)))
 
     async def close(self, code: int = 1000, reason: str = "") -> None:
-        """Say goodbye, once; the connection itself is its owner's to end."""
+        """Send a close frame. Idempotent. The caller closes the underlying connection."""
         if self._closed:
             return
         self._closed = True
         try:
             farewell = self._frames.send(CloseConnection(code=code, reason=reason[:120]))
-        except LocalProtocolError:  # the client said it first, and went
+        except LocalProtocolError:  # the client already closed and disconnected
             return
         await self._send(farewell)
 

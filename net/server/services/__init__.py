@@ -1,4 +1,4 @@
-"""etcd's gRPC services of one member, on the node's interface, whatever door a call came through."""
+"""etcd's gRPC services, implemented on the node interface and independent of the transport."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ __all__ = ["Member", "ResponseWriter", "Services", "build_methods", "database_by
 
 
 class Services:
-    """The services of one member (``net.server.call.Methods``), and the tasks they need.
+    """The services of one member (``net.server.call.Methods``) and their background tasks.
 
-    ``run`` must be running while calls are served; ``shut`` ends the streams and the calls that wait politely
-    before the member stops.
+    ``run`` must be running while calls are served. Call ``shut`` before the member stops, to end streams and
+    blocked calls gracefully.
     """
 
     def __init__(self, node: Member, world: World, config: MemberConfig) -> None:
@@ -116,16 +116,16 @@ class Services:
         self.stream = guard_streams(node, protect_streams(guard, stream))
 
         metrics = getattr(world.probe, "metrics", None)
-        if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
+        if isinstance(metrics, Metrics):  # a simulated member has no metrics registry
             metrics.add_source(lambda: service_samples(self.watch.hub, self.leases))
 
     def _take_new_state(self, revision_before: int) -> None:
-        """A snapshot has replaced the machine."""
+        """Resynchronize watchers and waiters after a snapshot replaces the state machine."""
         self.watch.hub.catch_up(revision_before)
         self._changes.look_again()
 
     async def run(self) -> None:
-        """Lease expiry, long reads, questions to the leader, progress notifications; until cancelled."""
+        """Run the services' background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.leases.run)
             nursery.start_soon(self._leader.run)
@@ -136,12 +136,12 @@ class Services:
             nursery.start_soon(self.watch.run, self._progress_interval)
 
     def shut(self) -> None:
-        """End the calls that wait, watch streams with etcd's text for a stopping server."""
+        """End blocked calls and watch streams with etcd's "server stopped" error."""
         self.watch.shut()
         self._changes.stop()
         self._health.stop()
 
 
 def build_methods(node: Member, world: World, config: MemberConfig) -> Services:
-    """The services of ``node``. To be called once per node: handlers are registered with it."""
+    """Return the services of ``node``. Call it once per node, because it registers handlers."""
     return Services(node, world, config)

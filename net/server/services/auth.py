@@ -1,9 +1,8 @@
-"""The Auth service: the switch, users, roles, and tokens in exchange for passwords.
+"""The Auth service: enabling auth, users, roles, and exchanging passwords for tokens.
 
-All of it goes through the log, questions too, as in etcd. What needs a password hashed or compared runs as a
-task, because that takes long; the log sees hashes and digests alone. A password that was right may have been
-changed before its token is given out; the entry carries the auth revision at which it was compared, and is
-made again when that is no longer the present one.
+As in etcd, every request goes through the log, including reads. Hashing and verifying passwords is slow and
+runs in tasks; the log contains only hashes and digests. A password may change between its verification and
+the token's issue, so the entry carries the auth revision of the verification and is retried if that is stale.
 """
 
 from __future__ import annotations
@@ -32,8 +31,8 @@ from .base import Member, ResponseWriter
 __all__ = ["AuthService"]
 
 _SERVICE = "/etcdserverpb.Auth/"
-_MAX_WAITING = 1000  # calls whose passwords wait to be hashed or compared
-_ATTEMPTS = 10  # users and roles change faster than passwords are compared
+_MAX_WAITING = 1000  # calls waiting for password hashing or verification
+_ATTEMPTS = 10  # tries when the auth revision changes during verification
 _NO_PASSWORD_USER = RpcRejected(
     Status.UNKNOWN, "auth: authentication failed, password was given for no password user"
 )
@@ -61,7 +60,7 @@ class AuthService:
         self._waiting = 0
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handlers by path."""
+        """Return the unary handlers by path."""
         handlers: dict[str, UnaryHandler] = {
             _SERVICE + name: partial(self._forward, name, command) for name, command in AUTH_COMMANDS.items()
         }
@@ -71,16 +70,16 @@ class AuthService:
         return handlers
 
     async def run(self) -> None:
-        """Hash and compare; until cancelled."""
+        """Host the password tasks until cancelled."""
         await self._tasks.run()
 
     def _forward(self, name: str, command: int, call: UnaryCall) -> None:
-        METHODS[_SERVICE + name].request.FromString(call.message)  # what cannot be read is not proposed
+        METHODS[_SERVICE + name].request.FromString(call.message)  # do not propose an undecodable request
         if not self._answers.refuse_without_leader(call):
             self._guard.propose(call, command, call.message, partial(self._answers.finish, call))
 
     def user_add(self, call: UnaryCall) -> None:
-        """The password is hashed here; the log does not see it."""
+        """Add a user. The password is hashed first, so it never enters the log."""
         request = rpc.AuthUserAddRequest.FromString(call.message)
         if request.options.no_password:
             request.ClearField("password")
@@ -90,7 +89,7 @@ class AuthService:
             self._start(call, partial(self._hash_and_propose, call, "UserAdd", request))
 
     def user_change_password(self, call: UnaryCall) -> None:
-        """As ``user_add``."""
+        """Change a password, hashing it as in ``user_add``."""
         request = rpc.AuthUserChangePasswordRequest.FromString(call.message)
         self._start(call, partial(self._hash_and_propose, call, "UserChangePassword", request))
 
@@ -105,7 +104,7 @@ class AuthService:
             self._guard.propose(call, AUTH_COMMANDS[name], request.SerializeToString(), done)
 
     def authenticate(self, call: UnaryCall) -> None:
-        """A token for a name and its password, by the newest state."""
+        """Verify a user's password against the latest state and issue a token."""
         request = rpc.AuthenticateRequest.FromString(call.message)
         if not self._answers.refuse_without_leader(call):
             self._member.read_index(partial(self._up_to_date, call, request), call.deadline)
@@ -119,7 +118,7 @@ class AuthService:
     async def _authenticate(self, call: UnaryCall, request: rpc.AuthenticateRequest) -> None:
         for _ in range(_ATTEMPTS):
             revision = await self._compare(request)
-            await self._guard.identity(call)  # as in etcd, no token is had with one that is no good
+            await self._guard.identity(call)  # as in etcd, an invalid token fails the call
             self._tokens.require_signing()
             letters, digest = self._tokens.draw()
             outcome = await self._replicate(call, encode_authenticate(request.name, revision, digest))
@@ -135,7 +134,7 @@ class AuthService:
         raise rpc_errors.AUTH_OLD_REVISION.with_traceback(None)
 
     async def _compare(self, request: rpc.AuthenticateRequest) -> int:
-        """The auth revision at which the password was right; raises ``RpcError``."""
+        """Verify the password and return the auth revision that was used. Raises ``RpcError``."""
         auth = self._member.machine.auth
         if not auth.enabled:
             raise rpc_errors.AUTH_NOT_ENABLED.with_traceback(None)

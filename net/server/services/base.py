@@ -1,8 +1,8 @@
-"""What the services need of the member they run in, and the two things each of them does with it.
+"""The node interface that services depend on, and their response helper.
 
-``Member`` is the part of ``net.node.node.Node`` that services use. ``ResponseWriter`` puts the response
-header in front of bodies and turns outcomes into replies; a waiting call costs one ``functools.partial``, no
-closure and no task.
+``Member`` is the part of ``net.node.node.Node`` that services use. ``ResponseWriter`` prepends response
+headers and converts apply results to responses. A pending call costs one ``functools.partial``, with no
+closure or task.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ __all__ = ["Member", "ProposalDone", "ReadDone", "ResponseWriter"]
 ProposalDone: TypeAlias = Callable[["ApplyResult | RpcError"], None]
 ReadDone: TypeAlias = Callable[["RpcError | None"], None]
 
-_LONG_BYTES = 256 << 10  # an answer that is not copied into one piece
+_LONG_BYTES = 256 << 10  # larger responses are not copied into one buffer
 
 
 class Member(Protocol):
-    """The node as services see it; see ``net.node.node.Node`` for the duties of each method."""
+    """The node as seen by services. See ``net.node.node.Node`` for each method's contract."""
 
     member_id: int
     cluster_id: int
     machine: Machine
     term: int
-    leader_id: int  # 0: none known
+    leader_id: int  # 0 if unknown
     is_learner: bool
-    keeper: Committer | None  # None: the state is in memory only
-    database_size: Callable[[], tuple[int, int]]  # bytes on the disk, and how many of them are in use
+    keeper: Committer | None  # None if the state is in memory only
+    database_size: Callable[[], tuple[int, int]]  # bytes on disk, bytes in use
     on_installed: list[Callable[[int], None]]
     on_soft_state: list[Callable[[SoftState], None]]
     calls: dict[str, Callable[[bytes], Awaitable[bytes]]]
@@ -78,7 +78,7 @@ class Member(Protocol):
 
 
 class ResponseWriter:
-    """Replies of one member."""
+    """Builds the responses of one member."""
 
     __slots__ = ("_bare", "_member", "_prefix")
 
@@ -88,16 +88,16 @@ class ResponseWriter:
         self._bare = HeaderPrefix(member.cluster_id, member.member_id)
 
     def header(self, revision: int) -> bytes:
-        """The encoded response header at ``revision``; 0 leaves the revision out."""
+        """Return the encoded response header. Revision 0 is omitted."""
         prefix = self._prefix if revision else self._bare
         return prefix.encode(revision, self._member.term)
 
     def reply(self, call: UnaryCall, revision: int, body: bytes) -> None:
-        """Answer with a header and a body without one."""
+        """Respond with a header followed by ``body``."""
         call.reply(self._prefix.encode(revision, self._member.term) + body)
 
     def reply_in_parts(self, call: UnaryCall, revision: int, parts: Sequence[bytes]) -> None:
-        """As ``reply`` with a body that may be long."""
+        """Like ``reply``, for a body that may be large."""
         header = self._prefix.encode(revision, self._member.term)
         if sum(map(len, parts)) < _LONG_BYTES:
             call.reply(b"".join((header, *parts)))
@@ -105,7 +105,7 @@ class ResponseWriter:
             call.reply_in_parts((header, *parts))
 
     def finish(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
-        """Answer a call with what became of its proposal."""
+        """Complete a call with the result of its proposal."""
         if isinstance(outcome, ApplyResult):
             error = outcome.error
             if error is None:
@@ -119,7 +119,7 @@ class ResponseWriter:
         call.fail(error.code, error.message)
 
     def refuse_without_leader(self, call: UnaryCall) -> bool:
-        """Fail a call that insists on a leader (metadata ``hasleader``) while there is none."""
+        """Fail a ``hasleader`` call if there is no leader, and return whether it was failed."""
         if self._member.leader_id or call.metadata.get("hasleader") != "true":
             return False
         call.fail(rpc_errors.NO_LEADER.code, rpc_errors.NO_LEADER.message)

@@ -1,11 +1,11 @@
-"""The Cluster service: who the members are, and changing them.
+"""The Cluster service: list and change the membership.
 
-What a change is refused for by the list of members is decided when its entry is applied (``core.members``).
-Before it is proposed, unless ``--strict-reconfig-check=false``, this member asks whether the cluster can
-bear it: enough members must have started, and they must have been connected to us for a while, so that
-adding a member that never starts, or removing one too many, does not cost the quorum.
+A change is validated against the member list when its entry is applied (``core.members``). Unless
+``--strict-reconfig-check=false``, it is also checked before it is proposed: enough members must be started
+and stably connected, so that adding a member that never starts, or removing a healthy one, cannot lose the
+quorum.
 
-Promoting a learner is the leader's business, since only the leader knows how far the learner has come.
+Promotion is forwarded to the leader, because only the leader knows the learner's progress.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from .leader_forwarding import LeaderCalls
 __all__ = ["ClusterService", "member_list"]
 
 _SERVICE = "etcdserverpb.Cluster"
-#: How long members must have been connected before the cluster counts as healthy, in seconds.
+#: Seconds for which a member must have been connected to count as healthy.
 HEALTHY_SECONDS: Final = 5.0
-#: How much of the leader's log a learner must hold to be promoted.
+#: Fraction of the leader's log that a learner needs for promotion.
 READY_SHARE: Final = 0.9
 
-#: How long a leader that is to be removed waits for another one.
+#: How long a leader that is being removed waits for its successor.
 STEP_ASIDE_SECONDS: Final = 1.0
 STEP_ASIDE_POLL_SECONDS: Final = 0.005
 STEPPED_ASIDE: Final = rpc_errors.NOT_LEADER
 
-#: What the leader refuses for good; anything else is tried again, perhaps at another leader.
+#: Permanent errors from the leader; these are not retried.
 _FINAL: Final = (
     rpc_errors.LEARNER_NOT_READY, rpc_errors.MEMBER_NOT_LEARNER, rpc_errors.MEMBER_NOT_FOUND,
     rpc_errors.NOT_ENOUGH_STARTED,
@@ -50,12 +50,12 @@ _FINAL: Final = (
 
 
 def member_list(member: Member) -> list[rpc.Member]:
-    """The members by id, as this member knows them."""
+    """Return the locally known members, sorted by ID."""
     return [one.message() for one in member.machine.members.all()]
 
 
 class ClusterService:
-    """``etcdserverpb.Cluster`` of one member. To be made once per node: the leader's half is registered."""
+    """``etcdserverpb.Cluster`` of one member. Create one per node: it registers peer call handlers."""
 
     def __init__(
         self, world: World, member: Member, answers: ResponseWriter, leader: LeaderCalls, config: MemberConfig
@@ -71,7 +71,7 @@ class ClusterService:
         member.calls["member/step-aside"] = self._step_aside
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handlers by path."""
+        """Return the unary handlers by path."""
         return {
             f"/{_SERVICE}/MemberList": self.list,
             f"/{_SERVICE}/MemberAdd": self.add,
@@ -81,7 +81,7 @@ class ClusterService:
         }
 
     def list(self, call: UnaryCall) -> None:
-        """Answer from this member's own state, unless a linearizable answer is asked for."""
+        """List the members from local state, after ReadIndex if the request is linearizable."""
         if rpc.MemberListRequest.FromString(call.message).linearizable:
             self._member.read_index(partial(self._list, call), call.deadline)
         else:
@@ -94,7 +94,7 @@ class ClusterService:
             call.reply(self._answers.header(0) + list_body(self._member.machine.members))
 
     def add(self, call: UnaryCall) -> None:
-        """Add a voter or a learner; it counts from the moment the change is applied, started or not."""
+        """Add a voter or learner. It is a member once the change is applied, even before it starts."""
         request = rpc.MemberAddRequest.FromString(call.message)
         urls = sorted(url.strip() for url in request.peerURLs)
         if not urls or not all(map(_is_url, urls)):
@@ -108,9 +108,9 @@ class ClusterService:
         self._change(MemberCommand.ADD, added_member(added, self._max_learners), call)
 
     def remove(self, call: UnaryCall) -> None:
-        """Remove a member for ever; it stops by itself when it hears of it."""
+        """Remove a member permanently. It shuts down when it learns of its removal."""
         request = rpc.MemberRemoveRequest.FromString(call.message)
-        if not request.ID:  # nobody's, and Raft takes no change that names it
+        if not request.ID:  # no member has ID 0, and Raft rejects it in a change
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         self._check_removing(request.ID)
         if self._member.leader_id == request.ID and self._others(request.ID):
@@ -120,11 +120,11 @@ class ClusterService:
             self._change(MemberCommand.REMOVE, call.message, call)
 
     def _remove_after_stepping_aside(self, call: UnaryCall, _: bytes | RpcError) -> None:
-        """Whether or not another member leads by now: it would only take longer until one does."""
+        """Propose the removal even if the transfer failed; that only makes the failover slower."""
         self._change(MemberCommand.REMOVE, call.message, call)
 
     async def _step_aside(self, payload: bytes) -> bytes:
-        """The leader is to be removed: another member leads first, so that nobody waits for an election."""
+        """Transfer leadership before the leader is removed, to avoid waiting for an election."""
         member = self._member
         if member.member_id != rpc.MemberRemoveRequest.FromString(payload).ID or not member.is_leader:
             raise STEPPED_ASIDE.with_traceback(None)
@@ -135,7 +135,7 @@ class ClusterService:
         return b""
 
     def update(self, call: UnaryCall) -> None:
-        """Change where a member is dialled: at URLs that can be (etcd dies of others)."""
+        """Update a member's peer URLs. Invalid URLs, which crash etcd, are rejected."""
         request = rpc.MemberUpdateRequest.FromString(call.message)
         known = self._member.machine.members.get(request.ID) is not None
         if known and not (request.peerURLs and all(map(_is_url, request.peerURLs))):
@@ -143,7 +143,7 @@ class ClusterService:
         self._member.propose(Command.MEMBER_UPDATE, call.message, partial(self._finish, call), call.deadline)
 
     def promote(self, call: UnaryCall) -> None:
-        """Make a learner a voter, through the leader."""
+        """Promote a learner to a voter through the leader."""
         if not rpc.MemberPromoteRequest.FromString(call.message).ID:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         done = partial(self._finish_promotion, call)
@@ -168,7 +168,7 @@ class ClusterService:
             call.reply(self._answers.header(0) + answer)
 
     async def _promote_as_leader(self, payload: bytes) -> bytes:
-        """The leader's half: the learner must be nearly up to date."""
+        """Promote a learner on the leader, provided that it has nearly caught up."""
         member_id = rpc.MemberPromoteRequest.FromString(payload).ID
         member = self._member
         if not member.is_leader:
@@ -176,7 +176,7 @@ class ClusterService:
         there, here = member.match_index(member_id), member.match_index(member.member_id)
         if there is not None and here is not None and there < here * READY_SHARE:
             raise rpc_errors.LEARNER_NOT_READY.with_traceback(None)
-        others = self._others(member_id)  # the learner counts as one more that has started
+        others = self._others(member_id)  # the learner counts as one more started voter
         if self._strict and not _enough(1 + _started(others), 1 + len(others)):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         finished = trio.Event()
@@ -194,10 +194,10 @@ class ClusterService:
             raise (error or rpc_errors.STOPPED).with_traceback(None)
         return outcome.body
 
-    # What the cluster can bear.
+    # Strict reconfiguration checks.
 
     def _others(self, member_id: int) -> tuple[MemberView, ...]:
-        """The voters but one."""
+        """Return all voters except ``member_id``."""
         return tuple(one for one in self._member.machine.members.voters() if one.id != member_id)
 
     def _check_adding(self, is_learner: bool) -> None:
@@ -205,12 +205,12 @@ class ClusterService:
             return
         voters = self._member.machine.members.voters()
         started = _started(voters)
-        alone = len(voters) == 1 and started == 1  # a second member may always come
+        alone = len(voters) == 1 and started == 1  # adding a second member is always allowed
         after = len(voters) + (not is_learner and not alone)
         if not is_learner and not _enough(started, after):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
-        # Etcd since 3.4.44 is content with a majority of those who vote today. With one of three down, a
-        # fourth voter would stop the cluster until it has started; and newcomers start one after the other.
+        # etcd since 3.4.44 requires only a quorum of the current voters. This check is stricter: with 1 of 3
+        # down, a fourth voter would block the cluster until it starts. New members must start one at a time.
         if started < len(voters) or not _enough(self._connected(voters), after):
             raise rpc_errors.UNHEALTHY.with_traceback(None)
 
@@ -224,13 +224,13 @@ class ClusterService:
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         own_id = self._member.member_id
         if member_id != own_id and self._member.connected_since(member_id) is None:
-            return  # it is down, and no part of the present quorum
+            return  # it is down, so the current quorum does not depend on it
         voters = members.voters()
         if self._connected(voters) - 1 < 1 + (len(voters) - 1) // 2:
             raise rpc_errors.UNHEALTHY.with_traceback(None)
 
     def _connected(self, voters: tuple[MemberView, ...]) -> int:
-        """How many of them have been connected for long enough, ourselves included."""
+        """Count the voters that have been connected for long enough, including this member."""
         latest = self._clock.monotonic() - HEALTHY_SECONDS
         return sum(one.id == self._member.member_id or self._is_since(one.id, latest) for one in voters)
 
@@ -244,12 +244,12 @@ def _started(members: tuple[MemberView, ...]) -> int:
 
 
 def _enough(started: int, voters: int) -> bool:
-    """Whether a quorum of so many voters has started."""
+    """Return whether ``started`` members are a quorum of ``voters``."""
     return started >= voters // 2 + 1
 
 
 def _is_url(text: str) -> bool:
-    """Whether the members could dial it."""
+    """Return whether the text is a valid peer URL."""
     try:
         read_url(check_url(text))
     except ValueError:

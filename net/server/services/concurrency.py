@@ -1,11 +1,10 @@
-"""Who came first below a prefix: the algorithm behind locks and elections.
+"""The wait queue behind locks and elections, ordered by create revision.
 
-Every contender puts a key of its own, named by its lease, below the prefix; whoever's key was created first
-has won. The others wait for the key created just before theirs, so one that goes away wakes one contender.
+Each contender puts a key, named after its lease, under the prefix. The lowest create revision wins. Every
+other contender waits for its immediate predecessor, so a deletion wakes only one waiter.
 
-A key lives no longer than its lease. So a contender looks at its own key again after the wait, at a
-linearizable point: winning must not mean that all others went while our own session ended. It watches its
-own key while it waits, too, and gives up at once when that goes.
+A key expires with its lease. A contender therefore watches its own key while it waits and fails if it is
+deleted. After waiting, it rechecks the key with a linearizable read, so that an expired session cannot win.
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ from .loopback import begin, perform
 
 __all__ = ["SESSION_TTL", "Handlers", "LockQueue", "Waiter", "created_at", "prefix_of"]
 
-#: Seconds: the lease of a contender that brings none.
+#: Lease TTL in seconds for a contender that supplies no lease.
 SESSION_TTL = 60
 
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """The member's own handlers that a contest is made of."""
+    """The local RPC handlers that the queue is built on."""
 
     range: UnaryHandler
     delete_range: UnaryHandler
@@ -44,22 +43,22 @@ class Handlers:
 
 @dataclass(frozen=True, slots=True)
 class Waiter:
-    """One contender's place."""
+    """One contender's position in the queue."""
 
     prefix: bytes
     key: bytes
-    revision: int  # of the key's creation: the lowest wins
+    revision: int  # create revision; the lowest wins
     header: rpc.ResponseHeader
-    value: bytes | None  # what the key held before; None: it is new
+    value: bytes | None  # the key's existing value; None if the key is new
 
 
 def prefix_of(name: bytes) -> tuple[bytes, bytes]:
-    """The range of the keys below a name."""
+    """Return the key range under a name."""
     return name + b"/", name + b"0"
 
 
 class LockQueue:
-    """Locks and elections of one member."""
+    """Implements locks and elections for one member."""
 
     def __init__(self, member: Member, calls: Handlers, changes: KeyWaiters) -> None:
         self.calls = calls
@@ -67,7 +66,7 @@ class LockQueue:
         self._member = member
 
     async def session(self, lease: int, metadata: Mapping[str, str]) -> int:
-        """The contender's lease: the one it brings, or a new one."""
+        """Return ``lease``, or grant a new lease if it is 0."""
         if lease:
             return lease
         request = rpc.LeaseGrantRequest(TTL=SESSION_TTL)
@@ -118,18 +117,18 @@ class LockQueue:
         return Waiter(prefix, key, found.create_revision, response.header, found.value)
 
     async def wait_for_turn(self, entrant: Waiter, metadata: Mapping[str, str]) -> rpc.ResponseHeader | None:
-        """Wait until no earlier key is left; a contender that is cancelled takes its key away.
+        """Wait until no earlier key remains. On cancellation, delete the contender's key.
 
         Returns:
-            The header of the last look at the contender's key, None when it did not even have to wait.
+            The header of the final read of the contender's key, or None if there was no wait.
 
         Raises:
-            RpcError: a look failed, or the member stops; the key has been taken away.
-            LookupError: the key is gone, as it goes with its lease.
+            RpcError: A read failed or the member is stopping. The key's deletion has been requested.
+            LookupError: The key no longer exists, typically because its lease expired.
         """
         waited = False
         try:
-            if entrant.value is None:  # its key is new: nobody else would take it away
+            if entrant.value is None:  # a new key must be cleaned up if the call was cancelled
                 await trio.lowlevel.checkpoint_if_cancelled()
             while (earlier := self._before(entrant)) is not None and self._stands(entrant):
                 waited = True
@@ -146,14 +145,14 @@ class LockQueue:
         return response.header
 
     async def txn(self, request: rpc.TxnRequest, metadata: Mapping[str, str]) -> rpc.TxnResponse:
-        """Make a transaction; raises ``RpcError``."""
+        """Run a transaction. Raises ``RpcError``."""
         return await perform(self.calls.txn, request, rpc.TxnResponse, metadata)
 
     def _before(self, entrant: Waiter) -> Record | None:
-        """The key created last before the contender's, None when it is the first.
+        """Return the contender's immediate predecessor, or None if it is first.
 
-        This member's own state will do: it holds the contender's key, no earlier key can come any more,
-        and one that is gone is gone everywhere.
+        Local state suffices: it contains the contender's key, no earlier key can appear, and deletions are
+        final.
         """
         store = self._member.machine.store
         records = store.select(entrant.prefix, entrant.prefix[:-1] + b"0", store.revision)
@@ -165,7 +164,7 @@ class LockQueue:
         return record is not None and record.create_revision == entrant.revision
 
     def _withdraw(self, entrant: Waiter, metadata: Mapping[str, str]) -> None:
-        """Have the contender's key deleted, without waiting for it."""
+        """Request the deletion of the contender's key without waiting for it."""
         request = rpc.TxnRequest(
             compare=[created_at(entrant.key, entrant.revision)],
             success=[rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=entrant.key))],
@@ -174,7 +173,7 @@ class LockQueue:
 
 
 def created_at(key: bytes, revision: int) -> rpc.Compare:
-    """The comparison that a key was created at a revision; 0: it does not exist."""
+    """Return a comparison on the key's create revision; 0 means that the key does not exist."""
     return rpc.Compare(key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision)
 
 

@@ -1,9 +1,9 @@
-"""``Maintenance.Downgrade`` of etcd 3.5: the cluster's version goes down by one minor step.
+"""``Maintenance.Downgrade`` of etcd 3.5: lower the cluster version by one minor version.
 
-ENABLE notes the target in the log, and the members may be replaced by older ones, one after the other. Once
-the last of them reports the target's version, the leader sets the cluster's version and the job is done
-(``net.versions``). CANCEL forgets the target. A target is judged as etcd judges it, from a state that is
-up to date. With authentication on, changing anything is for administrators.
+ENABLE records the target in the log; members can then be replaced by older builds one at a time. Once all of
+them report the target version, the leader sets the cluster version (``net.background.version_monitor``).
+CANCEL clears the target. Targets are validated as in etcd, after ReadIndex. With auth enabled, ENABLE and
+CANCEL require an administrator.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _NOT_UNDER_WAY = RpcRejected(Status.FAILED_PRECONDITION, "etcdserver: no infligh
 
 
 class Downgrades:
-    """The one method."""
+    """The handler of the Downgrade RPC."""
 
     def __init__(self, member: Member, answers: ResponseWriter, guard: Authenticator) -> None:
         self._member = member
@@ -54,7 +54,7 @@ class Downgrades:
             then()
 
     def _decide(self, call: UnaryCall, request: rpc.DowngradeRequest, error: RpcError | None) -> None:
-        """The state is up to date, or cannot be known to be."""
+        """Validate and execute the request once ReadIndex has completed."""
         error = error or self._judge(request)
         if error is not None:
             call.fail(error.code, error.message)

@@ -1,4 +1,4 @@
-"""The Election service (``v3electionpb.Election``): a leader with a value, and whoever wants to know it."""
+"""The Election service (``v3electionpb.Election``): elect a leader among clients and observe its value."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _SERVICE = "/v3electionpb.Election"
 
 
 class ElectionService:
-    """``v3electionpb.Election`` of one member. A campaign withdraws when its client goes."""
+    """``v3electionpb.Election`` of one member. A campaign is withdrawn if its client disconnects."""
 
     def __init__(self, answers: ResponseWriter, contest: LockQueue) -> None:
         self._answers = answers
         self._contest = contest
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The handlers by path."""
+        """Return the streaming handlers by path."""
         return {
             f"{_SERVICE}/Campaign": self.campaign,
             f"{_SERVICE}/Proclaim": self.proclaim,
@@ -39,23 +39,23 @@ class ElectionService:
         }
 
     async def campaign(self, call: StreamCall) -> None:
-        """Answer once the caller leads."""
+        """Respond once the caller is elected."""
         await serve_one(call, electionpb.CampaignRequest, self._campaign)
 
     async def proclaim(self, call: StreamCall) -> None:
-        """Change the leader's value; the key must still be the one that was elected."""
+        """Update the leader's value, provided that its key is still the elected one."""
         await serve_one(call, electionpb.ProclaimRequest, self._proclaim)
 
     async def leader(self, call: StreamCall) -> None:
-        """Who leads now."""
+        """Respond with the current leader."""
         await serve_one(call, electionpb.LeaderRequest, self._leader)
 
     async def resign(self, call: StreamCall) -> None:
-        """Delete the leader's key; one that is gone, or another's by now, is no error."""
+        """Delete the leader's key. It is not an error if the key is missing or was recreated."""
         await serve_one(call, electionpb.ResignRequest, self._resign)
 
     async def observe(self, call: StreamCall) -> None:
-        """Every leader in turn, and each of its proclamations, until the client goes."""
+        """Stream each leader and its proclamations until the client disconnects."""
         message = await call.receive()
         if message is None:
             raise rpc_errors.undecodable("v3electionpb.LeaderRequest")
@@ -67,7 +67,7 @@ class ElectionService:
             raise RpcError(Status.UNKNOWN, "election: observe closed early") from None
 
     async def _observe_one(self, call: StreamCall, request: electionpb.LeaderRequest) -> None:
-        """Tell of one leader until its key goes; waits for one when there is none."""
+        """Wait for a leader and stream its values until its key is deleted."""
         events, data_of = self._contest.changes.events, self._contest.changes.data_of
         current = await self._first(request.name, credentials(call))
         revision = current.header.revision
@@ -87,7 +87,7 @@ class ElectionService:
                 await self._tell(call, proclaimed.mod_revision, proclaimed)
 
     async def _next_leader(self, name: bytes, revision: int) -> kv_pb2.KeyValue:
-        """The first key put below the name from ``revision`` on."""
+        """Return the first key put under ``name`` at or after ``revision``."""
         start, end = prefix_of(name)
         data_of = self._contest.changes.data_of
         while True:
@@ -134,7 +134,7 @@ class ElectionService:
     async def _replace_value(
         self, entrant: Waiter, lease: int, value: bytes, metadata: Mapping[str, str]
     ) -> None:
-        """A contender that came back with another value."""
+        """Update the value of a contender that campaigns again with a different one."""
         leader = electionpb.LeaderKey(key=entrant.key, rev=entrant.revision, lease=lease)
         request = electionpb.ProclaimRequest(leader=leader, value=value)
         await self._proclaim(request, metadata)

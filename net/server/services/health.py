@@ -1,4 +1,4 @@
-"""gRPC's health service: a member that answers serves. The finer questions have HTTP pages of their own."""
+"""The gRPC health service. Detailed checks are available over HTTP (``net.server.http.health``)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _UNKNOWN = RpcRejected(Status.NOT_FOUND, "unknown service")
 
 
 class HealthService:
-    """``grpc.health.v1.Health``: the server as a whole is the only service it knows, as in etcd."""
+    """``grpc.health.v1.Health``. As in etcd, it reports only on the server as a whole."""
 
     def __init__(self) -> None:
         self._stopped = False
@@ -25,20 +25,20 @@ class HealthService:
         self._changed = trio.Event()
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handlers by path."""
+        """Return the unary handlers by path."""
         return {f"{_SERVICE}/Check": self.check}
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The streaming handlers by path."""
+        """Return the streaming handlers by path."""
         return {f"{_SERVICE}/Watch": self.watch}
 
     def stop(self) -> None:
-        """The member stops: watchers are told so."""
+        """Report NOT_SERVING and end all watches, at shutdown."""
         self._stopped = True
         self._tell()
 
     def pause(self, on: bool) -> None:
-        """Something begins, or ends, during which clients should go to another member."""
+        """Begin or end a period in which clients should use another member. Calls may nest."""
         self._pauses += 1 if on else -1
         self._tell()
 
@@ -47,14 +47,14 @@ class HealthService:
         changed.set()
 
     def check(self, call: UnaryCall) -> None:
-        """The status now."""
+        """Respond with the current status."""
         if healthpb.HealthCheckRequest.FromString(call.message).service:
             call.fail(_UNKNOWN.code, _UNKNOWN.message)
         else:
             call.reply(_status(self._now()))
 
     async def watch(self, call: StreamCall) -> None:
-        """The status now and whenever it changes; a service that is not known stays so."""
+        """Stream the current status and its changes. An unknown service stays unknown."""
         message = await call.receive()
         if message is None:
             raise rpc_errors.undecodable("grpc.health.v1.HealthCheckRequest")

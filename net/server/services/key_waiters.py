@@ -1,7 +1,7 @@
-"""Waiting until something happens to a key, from inside the member.
+"""Wait for key changes inside the member.
 
-Nothing is missed: between a look at the store and the wait that follows it there is no checkpoint, so the
-waiter is registered before the next entry is applied. While nobody waits, applying costs nothing.
+No change is missed: there is no checkpoint between reading the store and registering the waiter, so no entry
+is applied in between. Without waiters, apply has no overhead.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from .base import Member
 
 __all__ = ["KeyWaiters", "Range"]
 
-#: Start and exclusive end; None: unbounded.
+#: Start and exclusive end; None means unbounded.
 Range = tuple[bytes, "bytes | None"]
 
 
 class KeyWaiters:
-    """The tasks of one member that wait for changes of its store."""
+    """The tasks of one member that are waiting for key changes."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -37,7 +37,7 @@ class KeyWaiters:
         """Wait until a key in one of the ranges is put or deleted.
 
         Raises:
-            RpcError: STOPPED, the member stops.
+            RpcError: STOPPED if the member is stopping.
         """
         if self._stopped:
             raise rpc_errors.STOPPED.with_traceback(None)
@@ -56,13 +56,13 @@ class KeyWaiters:
             raise rpc_errors.STOPPED.with_traceback(None)
 
     async def events(self, start: bytes, end: bytes | None, revision: int) -> tuple[list[Event], int]:
-        """The next events in [start, end) from ``revision`` on; waits until there is one.
+        """Wait for events in [start, end) at or after ``revision``.
 
         Returns:
-            Some events, whole revisions of them, and the revision to go on from.
+            The events of one or more complete revisions, and the revision to resume from.
 
         Raises:
-            RpcError: COMPACTED, the past from ``revision`` on is gone; STOPPED, the member stops.
+            RpcError: COMPACTED if ``revision`` was compacted; STOPPED if the member is stopping.
         """
         while True:
             store = self._member.machine.store
@@ -77,15 +77,15 @@ class KeyWaiters:
             await trio.lowlevel.checkpoint()
 
     def look_again(self) -> None:
-        """Anything may have changed: a snapshot has replaced the store."""
+        """Wake all waiters, because a snapshot has replaced the store."""
         for happened in self._waiting.values():
             happened.set()
 
     def data_of(self, record: Record) -> bytes:
-        """The wire form of a record of an event.
+        """Return the encoded key-value pair of an event's record.
 
         Raises:
-            RpcError: COMPACTED, it is gone: the caller has waited since it got the event.
+            RpcError: COMPACTED if the record was compacted since the caller received the event.
         """
         store = self._member.machine.store
         if store.may_lack(record):
@@ -93,7 +93,7 @@ class KeyWaiters:
         return store.data_of(record)
 
     def stop(self) -> None:
-        """The member stops: nobody waits any longer."""
+        """Fail all current and future waits, at shutdown."""
         self._stopped = True
         for happened in self._waiting.values():
             happened.set()

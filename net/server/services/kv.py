@@ -1,7 +1,7 @@
-"""The KV service: reads at a linearizable point or at once, writes through the log.
+"""The KV service: linearizable or serializable reads, and writes through the log.
 
-What a request can be refused for without the state is checked here, before it is proposed; the rest when
-its entry is applied. The client's bytes go into the log as they came.
+Stateless validation happens here, before proposing; the rest happens when the entry is applied. The client's
+request bytes enter the log unchanged.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def _fail(call: UnaryCall, error: RpcError) -> None:
 
 
 class KvService:
-    """``etcdserverpb.KV`` of one member. ``max_txn_ops`` bounds each list of a transaction."""
+    """``etcdserverpb.KV`` of one member. ``max_txn_ops`` limits each list in a transaction."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class KvService:
         self._finish = answers.finish
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handlers by path."""
+        """Return the unary handlers by path."""
         return {
             "/etcdserverpb.KV/Range": self.range,
             "/etcdserverpb.KV/Put": self.put,
@@ -72,7 +72,7 @@ class KvService:
         }
 
     def range(self, call: UnaryCall) -> None:
-        """Serializable: from this member's state as it is. Otherwise after a linearizable read point."""
+        """Read a range from local state, after ReadIndex unless the request is serializable."""
         request = _parse_range(call.message)
         error = check_range(request)
         if error is not None:
@@ -99,7 +99,7 @@ class KvService:
         self._propose(call, Command.DELETE_RANGE, error)
 
     def txn(self, call: UnaryCall) -> None:
-        """A transaction that only reads needs no place in the log."""
+        """Run a transaction. A read-only one bypasses the log."""
         request = rpc.TxnRequest.FromString(call.message)
         error = check_txn(request, self._max_txn_ops)
         if error is not None or not is_read_only(request):
@@ -115,7 +115,7 @@ class KvService:
             self._member.read_index(partial(self._read, call, request), call.deadline)
 
     def compact(self, call: UnaryCall) -> None:
-        """Answered once nothing before the revision can be seen, a physical one once it is dropped."""
+        """Respond once the compaction is applied or, if ``physical`` is set, once the rows are deleted."""
         request = rpc.CompactionRequest.FromString(call.message)
         keeper = self._member.keeper
         if not request.physical or keeper is None:
@@ -136,16 +136,14 @@ class KvService:
         member = self._member
         if not member.leader_id and self._answers.refuse_without_leader(call):
             return
-        metadata = (
-            call.metadata
-        )  # spelled out as in ``Authenticator.concerns``: this is the busiest line of all
+        metadata = call.metadata  # ``Authenticator.concerns``, inlined because this is the hottest path
         if member.machine.auth.enabled or "token" in metadata or "authorization" in metadata:
             self._guard.propose(call, kind, call.message, done or partial(self._finish, call))
         else:
             member.propose(kind, call.message, done or partial(self._finish, call), call.deadline)
 
     def _read(self, call: UnaryCall, request: Read, error: RpcError | None) -> None:
-        """Read and answer; called with None once the read point is reached, else with what prevented it."""
+        """Authorize and serve a read once ReadIndex has completed, or fail it with ``error``."""
         if error is None:
             if self._guard.concerns(call):
                 permission = partial(self._permission, request)
@@ -161,7 +159,7 @@ class KvService:
         return check_txn_permission(auth, who, request, self._member.machine.lessor)
 
     def _reply(self, call: UnaryCall, request: Read) -> None:
-        """Answer from the state as it is: a short range at once, anything else in turns if it takes long."""
+        """Respond from the current state: inline for a small range, otherwise through the scheduler."""
         machine = self._member.machine
         if isinstance(request, rpc.TxnRequest):
             self._reply_in_turns(call, lambda machine: machine.read_txn(request))

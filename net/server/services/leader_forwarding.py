@@ -1,8 +1,8 @@
-"""Asking the leader on behalf of a client, patiently: leaders change, and a new one may not know yet.
+"""Forward client requests to the leader, retrying across leader changes.
 
-A unary handler is no task, so its question is queued here and a task of the service asks it; a question that
-finds no leader, or a member that is none, is asked again until the request's time is up. Only questions
-whose repetition does no harm are asked so (renewals, times to live).
+Unary handlers are not tasks, so a background task makes the call. It is retried until the deadline if there
+is no leader or the target is no longer the leader. Forwarded requests, such as lease renewals and TTL
+queries, must be idempotent.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _MAX_WAITING = 10_000
 
 
 class LeaderCalls:
-    """The questions of one member's services to the leader. ``timeout``: seconds, the longest wait."""
+    """Forwards one member's requests to the leader. ``timeout`` is the maximum wait in seconds."""
 
     def __init__(self, world: World, member: Member, *, timeout: float) -> None:
         self._clock = world.clock
@@ -33,7 +33,7 @@ class LeaderCalls:
         self._waiting = 0
 
     async def run(self) -> None:
-        """Serve ``ask``; until cancelled. What is under way then is not answered."""
+        """Host the tasks of ``ask`` until cancelled. Calls in flight at that point get no response."""
         await self._tasks.run()
 
     def ask(
@@ -45,11 +45,11 @@ class LeaderCalls:
         *,
         final: tuple[RpcError, ...] = (),
     ) -> None:
-        """Ask from a plain function; ``done`` is called once, later or at once.
+        """Forward a call from synchronous code. ``done`` is called once, possibly immediately.
 
         Args:
-            deadline: monotonic seconds; None: after this object's own timeout.
-            final: answers that asking again would not change.
+            deadline: Monotonic seconds; None selects this object's timeout.
+            final: Errors that must not be retried.
         """
         nursery = self._tasks.nursery
         if nursery is None:
@@ -67,7 +67,7 @@ class LeaderCalls:
         deadline: float | None = None,
         final: tuple[RpcError, ...] = (),
     ) -> bytes:
-        """Ask from a task. Raises ``RpcError``; TIMEOUT when no leader answered in time."""
+        """Forward a call and return the response. Raises ``RpcError`` (TIMEOUT at the deadline)."""
         latest = self._clock.monotonic() + self._timeout
         deadline = latest if deadline is None else min(deadline, latest)
         while (left := deadline - self._clock.monotonic()) > 0:

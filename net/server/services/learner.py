@@ -1,7 +1,7 @@
-"""What a learner does not answer: all but its own upkeep and serializable reads, as etcd's learners.
+"""Reject the RPCs that a learner does not serve: as in etcd, all but maintenance and serializable reads.
 
-Proposals and read points are refused by the node itself (``Node.propose``, ``Node.read_index``), so that the
-busy methods cost nothing more; every other method is wrapped here.
+The node itself rejects proposals and ReadIndex (``Node.propose``, ``Node.read_index``), so the hot methods
+need no wrapper. All other methods are wrapped here.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .base import Member
 
 __all__ = ["guard_streams", "guard_unary"]
 
-#: Answered by learners, or refused deeper down.
+#: Served by learners, or rejected by the node.
 _UNGUARDED = (
     "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Defragment", "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange",
@@ -24,12 +24,12 @@ _UNGUARDED_SERVICES = ("grpc.health.", "grpc.reflection.")
 
 
 def guard_unary(member: Member, handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
-    """The handlers by path, refusing what a learner does not answer while this member is one."""
+    """Wrap the handlers so that they reject unsupported calls while this member is a learner."""
     return {path: handler if _open(path) else _unary(member, handler) for path, handler in handlers.items()}
 
 
 def guard_streams(member: Member, handlers: Mapping[str, StreamHandler]) -> dict[str, StreamHandler]:
-    """As ``guard_unary``; streams that have begun go on."""
+    """Like ``guard_unary``. Streams that are already open are not affected."""
     return {path: handler if _open(path) else _stream(member, handler) for path, handler in handlers.items()}
 
 

@@ -1,7 +1,7 @@
-"""The Lease service: grants and revocations through the log, time from the leader.
+"""The Lease service: grants and revocations go through the log; renewals and TTL queries go to the leader.
 
-A lease id that the client leaves open is drawn here, before the grant is proposed, from 2**62 to 2**63 - 1;
-a TTL below the minimum is raised here, too, so that every member applies the same numbers.
+Before a grant is proposed, a missing lease ID is generated in [2**62, 2**63) and the TTL is raised to the
+minimum, so that every member applies the same values.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class LeaseService:
         self._minimum = minimum_ttl(election_timeout_ms)
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handlers by path."""
+        """Return the unary handlers by path."""
         return {
             "/etcdserverpb.Lease/LeaseGrant": self.grant,
             "/etcdserverpb.Lease/LeaseRevoke": self.revoke,
@@ -69,7 +69,7 @@ class LeaseService:
         }
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The streaming handlers by path."""
+        """Return the streaming handlers by path."""
         return {"/etcdserverpb.Lease/LeaseKeepAlive": self.keep_alive}
 
     def grant(self, call: UnaryCall) -> None:
@@ -119,7 +119,7 @@ class LeaseService:
         )
 
     def time_to_live(self, call: UnaryCall) -> None:
-        """The leader knows; its answer gets this member's header. Keys are shown to who may read them all."""
+        """Query the leader and respond with the local header. Listing keys requires read access to all."""
         rpc.LeaseTimeToLiveRequest.FromString(call.message)
         if not self._answers.refuse_without_leader(call):
             self._leader.ask("lease/time-to-live", call.message, partial(self._told, call), call.deadline)
@@ -137,7 +137,7 @@ class LeaseService:
         self._answers.reply(call, self._member.machine.revision, answer)
 
     async def keep_alive(self, call: StreamCall) -> None:
-        """Answer each request in turn; ends when the client has half-closed and everything is answered."""
+        """Renew a lease for each request, in order, until the client half-closes."""
         while (message := await call.receive()) is not None:
             request = rpc.LeaseKeepAliveRequest.FromString(message)
             if not self._member.leader_id and call.metadata.get("hasleader") == "true":
@@ -148,7 +148,7 @@ class LeaseService:
 
 
 def _listed(ids: Sequence[int]) -> Steps[list[bytes]]:
-    """The body of a ``LeaseLeasesResponse``, in parts."""
+    """Encode the body of a ``LeaseLeasesResponse`` incrementally and return its parts."""
     parts: list[bytes] = []
     for start in range(0, len(ids), _LISTED_IN_A_TURN):
         page = [rpc.LeaseStatus(ID=lease_id) for lease_id in ids[start : start + _LISTED_IN_A_TURN]]
@@ -158,7 +158,7 @@ def _listed(ids: Sequence[int]) -> Steps[list[bytes]]:
 
 
 def _refuse_keys(keys: Iterable[bytes], auth: AuthStore, who: Identity) -> RpcError | None:
-    """Refuse who may not read every one of ``keys``."""
+    """Return an error unless the user may read all of ``keys``."""
     for key in keys:
         error = check_keys(auth, who, key, b"", READ)
         if error is not None:

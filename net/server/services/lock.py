@@ -1,4 +1,4 @@
-"""The Lock service (``v3lockpb.Lock``): one owner at a time, for as long as its lease lives."""
+"""The Lock service (``v3lockpb.Lock``): mutual exclusion for the lifetime of the owner's lease."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ __all__ = ["LockService"]
 
 
 class LockService:
-    """``v3lockpb.Lock`` of one member. A call that waits withdraws when its client goes."""
+    """``v3lockpb.Lock`` of one member. A waiting call leaves the queue if its client disconnects."""
 
     def __init__(self, contest: LockQueue) -> None:
         self._contest = contest
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The handlers by path."""
+        """Return the streaming handlers by path."""
         return {"/v3lockpb.Lock/Lock": self.lock, "/v3lockpb.Lock/Unlock": self.unlock}
 
     async def lock(self, call: StreamCall) -> None:
-        """Answer once the caller owns the lock; its key tells who does."""
+        """Respond with the ownership key once the caller holds the lock."""
         await serve_one(call, lockpb.LockRequest, self._lock)
 
     async def unlock(self, call: StreamCall) -> None:
-        """Delete the owner's key; a key that is gone is no error."""
+        """Delete the owner's key. A missing key is not an error."""
         await serve_one(call, lockpb.UnlockRequest, self._unlock)
 
     async def _lock(self, request: lockpb.LockRequest, metadata: Mapping[str, str]) -> lockpb.LockResponse:

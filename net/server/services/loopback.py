@@ -1,7 +1,7 @@
-"""Calls that the member makes to its own services, for services that are built from others.
+"""In-process calls for services that are built on other services.
 
-A lock is a put, a range and a wait. Made through the same handlers as a client's, such calls are checked,
-replicated and worded alike, and carry the client's metadata.
+For example, a lock is a put, a range and a wait. These calls use the same handlers as external ones and carry
+the client's metadata, so authorization, replication and errors are identical.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ R = TypeVar("R", bound=Message)
 
 
 def begin(handler: UnaryHandler, request: Message, metadata: Mapping[str, str]) -> InnerCall:
-    """Make a call and do not wait for it; raises ``RpcError`` when the handler does."""
+    """Start a call without waiting for it. An ``RpcError`` raised by the handler propagates."""
     call = InnerCall(request.SerializeToString(), metadata)
     handler(call)
     return call
@@ -34,7 +34,7 @@ def begin(handler: UnaryHandler, request: Message, metadata: Mapping[str, str]) 
 async def perform(
     handler: UnaryHandler, request: Message, response: type[M], metadata: Mapping[str, str]
 ) -> M:
-    """Make a call and wait for its answer; raises ``RpcError``."""
+    """Make a call and return its response. Raises ``RpcError``."""
     call = begin(handler, request, metadata)
     await call.finished.wait()
     if call.error is not None:
@@ -45,9 +45,9 @@ async def perform(
 async def serve_one(
     call: StreamCall, request: type[R], answer: Callable[[R, Mapping[str, str]], Awaitable[Message]]
 ) -> None:
-    """Serve a unary method that waits: as a stream of one message each way, so it ends with its client.
+    """Serve a blocking unary method as a one-message stream, so that a disconnect cancels it.
 
-    Every failure gets status UNKNOWN, as etcd answers in services that it builds from its own client.
+    All errors get status UNKNOWN, as in the services that etcd builds on its in-process client.
     """
     message = await call.receive()
     if message is None:

@@ -28,7 +28,7 @@ _SERVICE = "etcdserverpb.Maintenance"
 
 
 def database_bytes(member: Member) -> int:
-    """What the database takes on the disk."""
+    """Return the database's size on disk in bytes."""
     return member.database_size()[0]
 
 
@@ -51,12 +51,12 @@ class MaintenanceService:
         self._config = config
         self._downgrades = Downgrades(member, answers, guard)
         self._snapshots = Snapshots(world, partial(open_view, world, member), answers)
-        self.defragmenting = 0  # calls under way
-        #: Called when one begins and when it ends.
+        self.defragmenting = 0  # calls in flight
+        #: Called with True when a defragmentation starts and with False when it ends.
         self.on_defragment: Callable[[bool], None] = lambda on: None
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handlers by path."""
+        """Return the unary handlers by path."""
         return {
             f"/{_SERVICE}/Status": self.status,
             f"/{_SERVICE}/Alarm": self.alarm,
@@ -65,15 +65,15 @@ class MaintenanceService:
         }
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The streaming handlers by path."""
+        """Return the streaming handlers by path."""
         return {
             f"/{_SERVICE}/Snapshot": self._snapshots.snapshot,
-            f"/{_SERVICE}/Hash": self._snapshots.hash,  # one answer, as of the next, which takes its time
+            f"/{_SERVICE}/Hash": self._snapshots.hash,  # unary but slow, like Defragment
             f"/{_SERVICE}/Defragment": self.defragment,
         }
 
     def status(self, call: UnaryCall) -> None:
-        """This member's own view, with or without a leader."""
+        """Respond with this member's local status. No leader is required."""
         member = self._member
         machine = member.machine
         errors = [] if member.leader_id else ["etcdserver: no leader"]
@@ -94,12 +94,12 @@ class MaintenanceService:
         self._answers.reply(call, machine.revision, response.SerializeToString())
 
     def alarm(self, call: UnaryCall) -> None:
-        """All alarm requests go through the log, also the questions."""
+        """Propose an alarm request. Reads also go through the log."""
         rpc.AlarmRequest.FromString(call.message)
         self._member.propose(Command.ALARM, call.message, partial(_finish_bare, call), call.deadline)
 
     async def defragment(self, call: StreamCall) -> None:
-        """Give the holes in this member's file back; reads and writes go on meanwhile."""
+        """Reclaim free space in this member's database without blocking reads or writes."""
         rpc.DefragmentRequest.FromString(await call.receive() or b"")
         if self._member.keeper is not None:
             clock, probe = self._world.clock, self._world.probe
@@ -117,7 +117,7 @@ class MaintenanceService:
         await call.send(b"")
 
     def hash_kv(self, call: UnaryCall) -> None:
-        """The hash of the keys' history up to a revision, the same number as etcd's."""
+        """Hash the key history up to a revision. The result equals etcd's."""
         request = rpc.HashKVRequest.FromString(call.message)
         clock, started = self._world.clock, self._world.clock.monotonic()
 
@@ -133,7 +133,7 @@ class MaintenanceService:
 
 
 def _hash_history(machine: Machine, asked: int) -> Steps[tuple[int, bytes]]:
-    """The newest revision, and the body of the response; of the state at the first step."""
+    """Return the newest revision and the response body, both as of the first step."""
     store = machine.store
     newest, compacted = store.revision, store.compacted
     if asked > 0:
@@ -145,7 +145,7 @@ def _hash_history(machine: Machine, asked: int) -> Steps[tuple[int, bytes]]:
 
 
 def _finish_bare(call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
-    """Answer without a header, as etcd 3.4 does for alarms."""
+    """Respond without a header, as etcd 3.4 does for alarms."""
     error = outcome.error if isinstance(outcome, ApplyResult) else outcome
     if isinstance(outcome, ApplyResult) and error is None:
         call.reply(outcome.body)

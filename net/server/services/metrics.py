@@ -1,4 +1,4 @@
-"""What the services count, as samples under etcd's names: read only when somebody scrapes."""
+"""Watch and lease metrics under etcd's names, collected at scrape time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["service_samples"]
 
 
 def service_samples(hub: WatchHub, leases: LeaseExpirer) -> Iterator[Sample]:
-    """The present values of one member's watches and renewals."""
+    """Yield the current watch and lease metrics of one member."""
     watches = sum(stream.watch_count for stream in hub.streams.values())
     yield Sample("etcd_debugging_mvcc_watch_stream_total", float(len(hub.streams)))
     yield Sample("etcd_debugging_mvcc_watcher_total", float(watches))

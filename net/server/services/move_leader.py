@@ -1,4 +1,4 @@
-"""Moving the leader: ``Maintenance.MoveLeader``, a unary method that waits until the other member leads."""
+"""``Maintenance.MoveLeader``: transfer leadership and wait until the target is the leader."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TRANSFER_TOO_LONG: Final = RpcUnknown(
 
 
 class LeadershipService:
-    """The leader's side of moving it elsewhere; served as a stream, so that it ends with its client."""
+    """Handles MoveLeader. It is served as a stream, so that a client disconnect cancels it."""
 
     def __init__(self, world: World, member: Member, config: MemberConfig) -> None:
         self._clock = world.clock
@@ -30,11 +30,11 @@ class LeadershipService:
         self._patience = 5 + 2 * config.election_timeout_ms / 1000
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The handlers by path."""
+        """Return the streaming handlers by path."""
         return {"/etcdserverpb.Maintenance/MoveLeader": self.move_leader}
 
     async def move_leader(self, call: StreamCall) -> None:
-        """Only the leader does it, only towards a voter; towards itself it is done."""
+        """Transfer leadership to a voter. Leader only; a transfer to itself succeeds immediately."""
         target = rpc.MoveLeaderRequest.FromString(await call.receive() or b"").targetID
         member = self._member
         if not member.is_leader:

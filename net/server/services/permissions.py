@@ -1,11 +1,10 @@
-"""Which methods are for whom, where a look at the path is enough.
+"""Authorization that depends only on the RPC method: administrators only, or any authenticated user.
 
-Keys are checked where they are read (KV, Watch, leases' keys) and, for all that is written, when its entry is
-applied. What is left is here: methods for administrators, and those for anybody who says a name. Status and
-the list of members are free, as in etcd 3.4 before 3.4.42: health checks and clients that look for members
-call them without a login.
+Key permissions are checked elsewhere: by the service for reads, and at apply time for writes. Status and
+MemberList need no authentication, as in etcd 3.4 before 3.4.42, because health checks and endpoint discovery
+call them without credentials.
 
-Source: etcd's advisory GHSA-q8m4-xhhv-38mg, and pull request 21538 on who may look at alarms.
+Source: etcd's advisory GHSA-q8m4-xhhv-38mg, and pull request 21538 on permission to list alarms.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _ADMINS: Final = frozenset({
     "/etcdserverpb.Cluster/MemberAdd", "/etcdserverpb.Cluster/MemberRemove",
     "/etcdserverpb.Cluster/MemberUpdate", "/etcdserverpb.Cluster/MemberPromote", "/etcdserverpb.KV/Compact",
 })  # fmt: skip
-#: Refused in the words of etcd's auth package: its Maintenance service does not translate them.
+#: Rejected with the raw errors of etcd's auth package, which its Maintenance service does not translate.
 _ADMINS_PLAIN: Final = frozenset({
     "/etcdserverpb.Maintenance/Defragment", "/etcdserverpb.Maintenance/Hash",
     "/etcdserverpb.Maintenance/HashKV", "/etcdserverpb.Maintenance/MoveLeader",
@@ -39,17 +38,17 @@ _USERS: Final = frozenset({
     # Calls are validated before their permission is checked, and the errors name machines and methods.
     "/tercetpb.Machines/Call", "/tercetpb.Machines/CallMany", "/tercetpb.Machines/List",
 })  # fmt: skip
-#: Anybody who says a name may ask for alarms; raising and ending one is for administrators.
+#: Any authenticated user may list alarms; only administrators may activate or disarm them.
 _ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
 
 
 def protect_unary(guard: Authenticator, handlers: dict[str, UnaryHandler]) -> dict[str, UnaryHandler]:
-    """The handlers by path, refusing who may not call them."""
+    """Wrap the handlers so that they reject unauthorized callers."""
     return {path: _unary(guard, path, handler) for path, handler in handlers.items()}
 
 
 def protect_streams(guard: Authenticator, handlers: dict[str, StreamHandler]) -> dict[str, StreamHandler]:
-    """As ``protect_unary``."""
+    """Like ``protect_unary``, for streaming handlers."""
     return {path: _stream(guard, path, handler) for path, handler in handlers.items()}
 
 
@@ -74,7 +73,7 @@ def _only_asks(message: bytes) -> bool:
 
 
 def _serve(handler: UnaryHandler, call: UnaryCall) -> None:
-    """Call a handler from where nobody catches what it raises."""
+    """Call a handler from a callback, where exceptions must be converted to a call status."""
     try:
         handler(call)
     except RpcError as error:

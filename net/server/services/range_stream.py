@@ -1,8 +1,7 @@
-"""``KV.RangeStream``: a range of any size, of which neither side has to hold more than a slice at once.
+"""``KV.RangeStream``: read a range of any size while both sides hold only one slice in memory.
 
-Merged as protobuf merges, the messages are what ``Range`` answers; the last has header, count and ``more``.
-All is of one revision, which is pinned until the stream ends. The client's windows decide how fast it is
-read.
+Merging the messages gives the ``Range`` response; the last one carries the header, count and ``more``. All
+slices are read at one revision, which is pinned until the stream ends. Flow control provides backpressure.
 
 Source: etcd 3.7.
 """
@@ -39,11 +38,11 @@ class RangeStreams:
         self._guard = guard
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The handler by its path."""
+        """Return the streaming handlers by path."""
         return {"/etcdserverpb.KV/RangeStream": self.range_stream}
 
     async def range_stream(self, call: StreamCall) -> None:
-        """Serve one stream; raises ``RpcError`` to end it with a status."""
+        """Serve one stream. Raises ``RpcError`` to end it with an error status."""
         member = self._member
         request = rpc.RangeRequest.FromString(await call.receive() or b"")
         error = check_range(request) or _unsupported(request)
@@ -59,7 +58,7 @@ class RangeStreams:
         await self._send(call, request)
 
     async def _read_point(self) -> RpcError | None:
-        """Wait for a linearizable read point; what prevented it, if anything."""
+        """Wait for ReadIndex and return its error, or None on success."""
         reached = trio.Event()
         errors: list[RpcError | None] = []
 
@@ -81,11 +80,11 @@ class RangeStreams:
                 if rest:
                     await call.send(_message(rest))
                 await trio.lowlevel.checkpoint()
-                if self._member.machine is not machine:  # a snapshot came, without what this read would see
+                if self._member.machine is not machine:  # a snapshot replaced the pinned revision
                     raise rpc_errors.COMPACTED.with_traceback(None)
                 rest = b"".join(parts)
         finally:
-            slices.close()  # which unpins
+            slices.close()  # unpins the revision
         await call.send(_message(header + rest))
 
 

@@ -1,7 +1,7 @@
-"""gRPC server reflection, v1 and v1alpha: generic clients ask what services there are and what they take.
+"""gRPC server reflection (v1 and v1alpha), which lets generic clients discover services and message types.
 
-Answers are the descriptors of the checked-in ``.proto`` files. Two of them stand in packages of their own in
-this process (``health.proto`` says why); clients get them under the names by which their services are called.
+Responses contain the descriptors of the checked-in ``.proto`` files. Two of them use private package names in
+this process (see ``health.proto``) and are served under their public names.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Response = reflection_pb2.ServerReflectionResponse
 
 
 class _Known:
-    """All files, and what is to be found in them."""
+    """An index of all descriptor files, symbols and services."""
 
     def __init__(self) -> None:
         files = [*_with_dependencies(_PUBLIC), _as_package(health_pb2.DESCRIPTOR, "grpc.health.v1")]
@@ -52,14 +52,14 @@ def _known() -> _Known:
 
 
 class ReflectionService:
-    """``grpc.reflection.*.ServerReflection``: knows every service that this server offers."""
+    """``grpc.reflection.*.ServerReflection`` for all services of this server."""
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The streaming handlers by path."""
+        """Return the streaming handlers by path."""
         return {f"/{version}.ServerReflection/ServerReflectionInfo": self.info for version in _VERSIONS}
 
     async def info(self, call: StreamCall) -> None:
-        """Answer questions until the client has no more."""
+        """Respond to reflection requests until the client half-closes."""
         while (message := await call.receive()) is not None:
             request = Request.FromString(message)
             response = self._answer(request)
@@ -89,12 +89,12 @@ class ReflectionService:
                 _refuse(response, f"unknown extension: {asked.containing_type} {asked.extension_number}")
             case _:
                 response.error_response.error_code = Status.INVALID_ARGUMENT
-                response.error_response.error_message = "the question is empty or of an unknown kind"
+                response.error_response.error_message = "empty or unknown reflection request"
         return response
 
 
 def _give(response: Response, file: FileDescriptorProto | None, asked: str) -> None:
-    """The file and all that it needs, the file itself first."""
+    """Add the file, followed by its transitive dependencies, to the response."""
     if file is None:
         _refuse(response, f"not found: {asked}")
         return
@@ -129,7 +129,7 @@ def _with_dependencies(files: Iterable[FileDescriptor]) -> list[FileDescriptorPr
 
 
 def _as_package(file: FileDescriptor, package: str) -> FileDescriptorProto:
-    """The file as if it had been written in another package."""
+    """Return a copy of the file's descriptor, moved to another package."""
     copy = FileDescriptorProto.FromString(file.serialized_pb)
     rename = partial(_renamed, f".{file.package}.", f".{package}.")
     copy.package = package
@@ -152,7 +152,7 @@ def _renamed(old: str, new: str, name: str) -> str:
 
 
 def _symbols(file: FileDescriptorProto) -> Iterator[str]:
-    """The full names that the file defines."""
+    """Yield the fully qualified names that the file defines."""
     waiting = [(file.package, message) for message in file.message_type]
     while waiting:
         prefix, message = waiting.pop()

@@ -1,8 +1,7 @@
-"""The state as etcd's database: streamed by ``Maintenance.Snapshot``, summed up by ``Maintenance.Hash``.
+"""``Maintenance.Snapshot`` and ``Maintenance.Hash``: stream or hash the state as an etcd database.
 
-Both read a *view* that later writes do not change, in steps small enough that the member goes on serving. A
-snapshot takes two passes over it, because the length is announced with the first piece (``core.bbolt``
-says why); nothing but the piece under way is held in memory.
+Both read an immutable view incrementally, so the member keeps serving. A snapshot needs two passes, because
+the first chunk announces the total size (see ``core.bbolt``). Only the current chunk is held in memory.
 """
 
 from __future__ import annotations
@@ -27,20 +26,20 @@ from .base import Member, ResponseWriter
 
 __all__ = ["SNAPSHOT_CHUNK_BYTES", "SnapshotView", "Snapshots", "open_view"]
 
-#: What one message of a snapshot carries, as in etcd.
+#: Bytes per snapshot message, as in etcd.
 SNAPSHOT_CHUNK_BYTES: Final = 32_768
 _COMMIT_AGAIN_SECONDS: Final = 0.01
 
 
 class SnapshotView(AbstractContextManager["SnapshotView"]):
-    """One consistent state; leave the context to let go of it."""
+    """A consistent view of the state. Exiting the context releases it."""
 
-    buckets: Sequence[tuple[bytes, Entries]]  # by name, etcd's
-    revision: int  # the newest in it
+    buckets: Sequence[tuple[bytes, Entries]]  # etcd's buckets, by name
+    revision: int  # the newest revision in the view
 
 
 class MachineView(SnapshotView):
-    """The state of a machine as it is in memory, for a member without a backend."""
+    """A view of the in-memory state, for a member without a backend."""
 
     def __init__(self, machine: Machine) -> None:
         store = machine.store
@@ -54,12 +53,12 @@ class MachineView(SnapshotView):
 
 
 class StoredView(SnapshotView):
-    """The state of one commit of the backend."""
+    """A view of one backend commit."""
 
     def __init__(self, view: BackendView, member: Member) -> None:
         self._view = view
         row = view.get(META_BUCKET, META_KEY)
-        assert row is not None, "a commit has been made"
+        assert row is not None, "the backend has no commit"
         meta = decode_meta(row)
         keys = StoredKeys(
             view,
@@ -75,13 +74,13 @@ class StoredView(SnapshotView):
 
 
 async def open_view(world: World, member: Member) -> SnapshotView:
-    """The state with everything in it that is applied by now; a view of a moment later may have more."""
+    """Return a view that includes every entry applied so far, and possibly later ones."""
     keeper = member.keeper
     if keeper is None:
         return MachineView(member.machine)
     wanted = member.machine.applied_index
     await keeper.commit()
-    while keeper.meta.index < wanted:  # the log was behind
+    while keeper.meta.index < wanted:  # the log was lagging
         await world.clock.sleep(_COMMIT_AGAIN_SECONDS)
         await keeper.commit()
     return StoredView(keeper.view()[1], member)
@@ -91,10 +90,10 @@ OpenView: TypeAlias = Callable[[], Awaitable[SnapshotView]]
 
 
 class Snapshots:
-    """The two methods of the Maintenance service that read everything.
+    """The two Maintenance methods that read the entire state.
 
     Args:
-        open_view: the state with everything in it that was applied when it is called.
+        open_view: Returns a view that includes every entry applied at the time of the call.
     """
 
     def __init__(self, world: World, open_view: OpenView, answers: ResponseWriter) -> None:
@@ -103,7 +102,7 @@ class Snapshots:
         self._answers = answers
 
     async def snapshot(self, call: StreamCall) -> None:
-        """Send the database in pieces, each with the number of bytes to come, and its hash at the end."""
+        """Stream the database in chunks, each with the remaining byte count, followed by its hash."""
         rpc.SnapshotRequest.FromString(await call.receive() or b"")
         started = self._world.clock.monotonic()
         with await self._open_view() as view:
@@ -119,7 +118,7 @@ class Snapshots:
         self._note("etcd_disk_backend_snapshot_duration_seconds", started)
 
     async def hash(self, call: StreamCall) -> None:
-        """The number that etcd gives for a database with the same entries; a unary method that takes time."""
+        """Respond with the hash that etcd computes for a database with the same entries."""
         rpc.HashRequest.FromString(await call.receive() or b"")
         started = self._world.clock.monotonic()
         with await self._open_view() as view:

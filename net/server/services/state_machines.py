@@ -1,10 +1,10 @@
-"""The Machines service: calls to the state machines that users have written.
+"""The Machines service: calls to user-defined state machines.
 
-What can be refused without the state is refused here, so that it does not get into the log; the rest by the
-machine itself, when the entry is applied. A call that comes before every member has the machine waits for it:
-a cluster that starts needs a moment.
+Stateless validation happens here, which keeps invalid calls out of the log; the state machine checks the rest
+at apply time. A call waits briefly if some member has not yet registered the state machine, as during
+startup.
 
-Requests of many calls that come at once share an entry of the log, whoever sent them.
+Concurrent ``CallMany`` requests share a log entry, even if they come from different clients.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ from .base import Member, ResponseWriter
 
 __all__ = ["MachineService"]
 
-#: How long a call waits until every member has the machine, and how often it looks.
+#: How long a call waits for all members to support the state machine, and the polling interval.
 WAIT_SECONDS = 2.0
 _LOOK_SECONDS = 0.05
-#: Expected answers to the calls in an entry that several requests share. Every member makes all at once.
+#: Limit on the expected response size of a shared entry, because every member computes all of it at once.
 ANSWERS_BYTES = 256 << 10
-_VERSION_FIELD = b"\x78"  # of ``CallRequest``; what follows the client's bytes counts
+_VERSION_FIELD = b"\x78"  # tag in ``CallRequest``; appended last, so it overrides the client's value
 
 
 class _Shared:
-    """Requests whose calls are in one entry."""
+    """Requests that share one log entry."""
 
     def __init__(self, finish: Callable[[_Shared, ApplyResult | RpcError], None]) -> None:
-        self.requests: list[tuple[UnaryCall, int]] = []  # and how many ``Calls`` each has
+        self.requests: list[tuple[UnaryCall, int]] = []  # each with its number of ``Calls`` messages
         self.calls = 0
         self._finish = finish
 
     def __call__(self, outcome: ApplyResult | RpcError) -> None:
-        """Answer them, with what became of the entry."""
+        """Complete the requests with the entry's result."""
         self._finish(self, outcome)
 
     def join(self, call: UnaryCall, request: rpc.CallManyRequest) -> None:
@@ -69,12 +69,12 @@ class MachineService:
         self._answers = answers
         self._guard = guard
         self._quota = quota
-        self._waiting: list[tuple[UnaryCall, float]] = []  # until when
+        self._waiting: list[tuple[UnaryCall, float]] = []  # each with its deadline
         self._wake = trio.lowlevel.ParkingLot()
-        self._shared = _Shared(self._finish_many)  # the newest
+        self._shared = _Shared(self._finish_many)  # the newest batch
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handlers by path."""
+        """Return the unary handlers by path."""
         return {
             "/tercetpb.Machines/Call": self.call,
             "/tercetpb.Machines/CallMany": self.call_many,
@@ -82,7 +82,7 @@ class MachineService:
         }
 
     async def run(self) -> None:
-        """Try again the calls that wait; until cancelled."""
+        """Retry the waiting calls until cancelled."""
         while True:
             if not self._waiting:
                 await self._wake.park()
@@ -93,7 +93,7 @@ class MachineService:
                     self._try(call, until)
 
     def call(self, call: UnaryCall) -> None:
-        """Carry out a command through the log, or answer a query at a linearizable point."""
+        """Replicate a command, or run a query (linearizable unless the request is serializable)."""
         if not self._answers.refuse_without_leader(call):
             self._try(call, 0.0)
 
@@ -125,7 +125,7 @@ class MachineService:
             self._guard.propose(call, Command.MACHINE_CALL, payload, partial(self._finish, call, again))
 
     def call_many(self, call: UnaryCall) -> None:
-        """Carry out several commands by one entry of the log; when one cannot be in it, none is done."""
+        """Replicate several commands in one entry. If any cannot be included, none is executed."""
         if self._answers.refuse_without_leader(call):
             return
         request = rpc.CallManyRequest.FromString(call.message)
@@ -136,7 +136,7 @@ class MachineService:
             return
         if self._refused_for_space(call):
             return
-        if self._guard.concerns(call) or call.deadline is not None:  # what an entry has only one of
+        if self._guard.concerns(call) or call.deadline is not None:  # identity and deadline are per entry
             again = partial(self.call_many, call)
             self._guard.propose(call, Command.MACHINE_CALL, payload, partial(self._finish, call, again))
             return
@@ -168,7 +168,7 @@ class MachineService:
 
     def _finish(self, call: UnaryCall, again: Callable[[], None], outcome: ApplyResult | RpcError) -> None:
         if isinstance(outcome, ApplyResult) and outcome.error == MACHINE_CHANGED:
-            again()  # a new version came into force on the way: nothing has happened
+            again()  # the version changed before apply, so the call had no effect
         else:
             self._answers.finish(call, outcome)
 
@@ -190,7 +190,7 @@ class MachineService:
             self._answers.reply(call, machine.revision, body)
 
     def list(self, call: UnaryCall) -> None:
-        """What there is to call, as this member knows it."""
+        """List the state machines and methods known to this member."""
         machine = self._member.machine
         found = rpc.ListMachinesResponse(machines=machine.custom.describe())
         self._answers.reply(call, machine.revision, found.SerializeToString())

@@ -1,4 +1,4 @@
-"""Methods of known services that this server does not offer yet: an honest answer instead of silence."""
+"""Handlers that return UNIMPLEMENTED for unsupported methods of known services."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["not_offered", "stream_not_offered"]
 
 
 def not_offered(service: str, method: str) -> UnaryHandler:
-    """A unary handler that answers UNIMPLEMENTED."""
+    """Return a unary handler that fails with UNIMPLEMENTED."""
     error = unimplemented(service, method)
 
     def handler(call: UnaryCall) -> None:
@@ -20,7 +20,7 @@ def not_offered(service: str, method: str) -> UnaryHandler:
 
 
 def stream_not_offered(service: str, method: str) -> StreamHandler:
-    """A streaming handler that answers UNIMPLEMENTED."""
+    """Return a streaming handler that fails with UNIMPLEMENTED."""
     error = unimplemented(service, method)
 
     async def handler(call: StreamCall) -> None:

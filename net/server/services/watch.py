@@ -1,8 +1,8 @@
-"""The Watch service: many watches on one stream, each in order, complete and resumable.
+"""The Watch service: many watches per stream, each ordered, complete and resumable.
 
-Two tasks serve a stream: the handler reads requests, the sender writes responses. The sender goes round the
-watchers that are owed something, one response each, so a watcher that reads a long past does not starve the
-others. Responses to requests go first, in order.
+Two tasks serve a stream: the handler reads requests and the sender writes responses. The sender serves ready
+watchers round-robin, one response each, so a watcher that replays a long history does not starve the others.
+Responses to control requests take priority and stay in order.
 
 Clients resume after the revision of a progress notification, so it has two bounds. It is sent only when the
 watchers that it covers have no pending events (etcd issue 15220). It is dropped while the store is below the
@@ -41,13 +41,13 @@ from .watcher import Watcher
 
 __all__ = ["PROGRESS_SECONDS", "WatchService"]
 
-#: How long a watcher with progress_notify may hear nothing.
+#: Default interval of progress notifications for idle watchers.
 PROGRESS_SECONDS = 600.0
-_LEADERLESS_CHECKS = 3  # election timeouts without a leader after which a stream that insists on one ends
-_MAX_WATCHES = 100_000  # of one stream
-_MAX_CONTROL = 10_000  # answers waiting on one stream; beyond it requests are not read
+_LEADERLESS_CHECKS = 3  # election timeouts without a leader before a hasleader stream ends
+_MAX_WATCHES = 100_000  # per stream
+_MAX_CONTROL = 10_000  # queued control responses per stream before reading pauses
 
-_SENT_IN_A_TURN = 16  # responses of one stream, before everything else has its turn
+_SENT_IN_A_TURN = 16  # responses per stream between checkpoints
 
 _BELOW_ZERO = "mvcc: required revision has been compacted"
 _EMPTY_RANGE = "mvcc: watcher range is empty"
@@ -59,8 +59,8 @@ class WatchService:
     """``etcdserverpb.Watch`` of one member.
 
     Args:
-        election_timeout: seconds.
-        fragment_bytes: a response larger than this is cut up for watches that allow it.
+        election_timeout: In seconds.
+        fragment_bytes: Larger responses are fragmented for watches that allow it.
     """
 
     def __init__(
@@ -79,12 +79,12 @@ class WatchService:
         self.guard = guard
         self.election_timeout = election_timeout
         self.fragment_bytes = fragment_bytes
-        self._last: tuple[Event, bytes] | None = None  # the event told last, as its field of a response
+        self._last: tuple[Event, bytes] | None = None  # the last event and its encoding
         self.hub = WatchHub(lambda: member.machine.store, member.subscribe)
         self.crowd = Fanout(_Stream.look)
 
     def event_field(self, event: Event, store: Store) -> bytes:
-        """An event as a field of a ``WatchResponse``, without its previous record: most are for many."""
+        """Encode an event without prev_kv as a ``WatchResponse`` field, caching it for other watchers."""
         last = self._last
         if last is not None and last[0] is event:
             return last[1]
@@ -94,11 +94,11 @@ class WatchService:
         return field
 
     def stream(self) -> dict[str, StreamHandler]:
-        """The streaming handler by path."""
+        """Return the streaming handlers by path."""
         return {"/etcdserverpb.Watch/Watch": self.watch}
 
     async def run(self, interval: float = PROGRESS_SECONDS) -> None:
-        """Tell the streams of a crowd, and quiet watchers every ``interval`` seconds; until cancelled."""
+        """Run the fan-out and send progress notifications every ``interval`` seconds, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.crowd.run)
             while True:
@@ -107,12 +107,12 @@ class WatchService:
                     stream.notice_quiet()
 
     def shut(self) -> None:
-        """End all streams: the member stops."""
+        """End all streams, at shutdown."""
         for stream in list(self.hub.streams.values()):
             stream.shut()
 
     async def watch(self, call: StreamCall) -> None:
-        """Serve one stream until its client leaves."""
+        """Serve one stream until its client disconnects."""
         needs_leader = call.metadata.get("hasleader") == "true"
         if needs_leader and not self.member.leader_id:
             raise rpc_errors.NO_LEADER.with_traceback(None)
@@ -120,7 +120,7 @@ class WatchService:
 
 
 class _Stream:
-    """One stream with its watchers."""
+    """One watch stream and its watchers."""
 
     def __init__(self, service: WatchService, call: StreamCall) -> None:
         self._service = service
@@ -128,12 +128,12 @@ class _Stream:
         self._answers = service.answers
         self._call = call
         self._watchers: dict[int, Watcher] = {}
-        self._outrun: dict[int, None] = {}  # watches that compaction has ended, until they are cancelled, too
-        self._who = NOBODY  # as last found out
-        self._allowed: dict[int, int] = {}  # by watch: the guard's stamp when its range was last checked
+        self._outrun: dict[int, None] = {}  # IDs of compacted watches, until the client cancels them
+        self._who = NOBODY  # last resolved identity
+        self._allowed: dict[int, int] = {}  # by watch ID: auth stamp of the last permission check
         self._next_id = 0
         self._control: deque[bytes] = deque()
-        self._ready: dict[int, Watcher] = {}  # owed something, in order of turns
+        self._ready: dict[int, Watcher] = {}  # watchers with output, in round-robin order
         self._progress_asked = False
         self._scope = trio.CancelScope()
         self._wakeup = trio.Event()
@@ -149,20 +149,20 @@ class _Stream:
                     if needs_leader:
                         nursery.start_soon(self._watch_leader)
                     await self._receive_all()
-                    await trio.Event().wait()  # a half-closed client still listens
+                    await trio.Event().wait()  # a half-closed client still receives events
         finally:
             for watcher in self._watchers.values():
                 self._hub.leave(self._number, watcher)
             self._hub.drop_stream(self._number)
 
-    # ---- what the hub says
+    # ---- callbacks from the hub
 
     def wake(self, watcher: Watcher) -> None:
         self._ready[watcher.id] = watcher
         self._service.crowd.tell(self)
 
     def look(self) -> None:
-        """See what there is to do."""
+        """Wake the sender task."""
         self._wakeup.set()
 
     @property
@@ -184,7 +184,7 @@ class _Stream:
         self._scope.cancel()
 
     async def _watch_leader(self) -> None:
-        """End the stream when there has been no leader for a while."""
+        """End the stream if there is no leader for several election timeouts."""
         missing = 0
         while missing < _LEADERLESS_CHECKS:
             await self._service.world.clock.sleep(self._service.election_timeout)
@@ -213,7 +213,7 @@ class _Stream:
                 await self._room.wait()
 
     async def _refusal(self, request: rpc.WatchCreateRequest) -> str:
-        """Why this client may not watch a range; "": it may."""
+        """Return the cancel reason if the client may not watch the range, otherwise ""."""
         guard = self._service.guard
         if not guard.concerns(self._call):
             return ""
@@ -226,7 +226,7 @@ class _Stream:
         return _as_reason(refused) if refused is not None else ""
 
     async def _still_allowed(self, watcher: Watcher) -> bool:
-        """Look at a watch's permission again when permissions have changed; cancel one that lost it."""
+        """Recheck a watch's permission after an auth change, and cancel the watch if it was revoked."""
         guard = self._service.guard
         stamp = guard.stamp
         if not stamp or self._allowed.get(watcher.id) == stamp:
@@ -239,7 +239,7 @@ class _Stream:
             error = guard.may_read(self._who, watcher.start, range_end)
         except RpcError as problem:
             error = problem
-        if not self._has(watcher):  # cancelled meanwhile
+        if not self._has(watcher):  # cancelled in the meantime
             return False
         if error is None:
             self._allowed[watcher.id] = stamp
@@ -289,7 +289,7 @@ class _Stream:
             self.wake(watcher)
 
     def _is_taken(self, watch_id: int) -> bool:
-        """As in etcd, the id of a watch that compaction has ended stays its own until it is cancelled."""
+        """Return whether the ID is in use. As in etcd, a compacted watch keeps it until cancelled."""
         return watch_id in self._watchers or watch_id in self._outrun
 
     def _free_id(self) -> int:
@@ -314,7 +314,7 @@ class _Stream:
         return True
 
     def _answer(self, revision: int, response: rpc.WatchResponse) -> None:
-        """Queue a response that does not wait for events; revision 0 leaves it out of the header."""
+        """Queue a control response. Revision 0 is omitted from the header."""
         self._control.append(self._answers.header(revision) + response.SerializeToString())
         self._wakeup.set()
 
@@ -341,7 +341,7 @@ class _Stream:
                 await self._wakeup.wait()
 
     async def _send_turn(self, watcher: Watcher) -> None:
-        """One response to a watcher that is owed something."""
+        """Send the next response of a ready watcher."""
         if self._service.guard.stamp and not await self._still_allowed(watcher):
             return
         if watcher.lagging:
@@ -355,7 +355,7 @@ class _Stream:
             await trio.lowlevel.checkpoint()
 
     def _ends_outrun(self, watcher: Watcher, store: Store) -> bool:
-        """Cancel a watcher that a compaction has outrun."""
+        """Cancel the watcher if events that it needs were compacted, and return whether it was."""
         if not watcher.is_outrun(store):
             return False
         self._drop(watcher.id)
@@ -365,15 +365,15 @@ class _Stream:
         return True
 
     def _queued(self, watcher: Watcher, store: Store) -> list[bytes]:
-        """What is queued, serialised: at once, as a value that a compaction has left in memory may go."""
+        """Serialize the queued events without yielding, because compacted values may be evicted."""
         if self._ends_outrun(watcher, store):
             return []
         return finish(self._told(watcher, store, *watcher.take(store)))
 
     def _past(self, watcher: Watcher, begin: int, machine: Machine) -> Steps[list[bytes]]:
-        """A piece of the past from revision ``begin`` on, serialised; several steps if it changed very much.
+        """Serialize a batch of history from revision ``begin``, in several steps if it is large.
 
-        Nothing is sent before the last one, so it can begin anew when a snapshot replaces the machine.
+        Nothing is sent before the last step, so this can restart if a snapshot replaces the state machine.
         """
         if not self._has(watcher):
             return []
@@ -384,7 +384,7 @@ class _Stream:
         store.pin(begin)
         try:
             events, revision = yield from watcher.read(store)
-            if not self._has(watcher):  # cancelled meanwhile
+            if not self._has(watcher):  # cancelled in the meantime
                 return []
             if not watcher.lagging:
                 self._hub.enter(self._number, watcher)
@@ -393,7 +393,7 @@ class _Stream:
             store.unpin(begin)
 
     def _has(self, watcher: Watcher) -> bool:
-        """It was not cancelled; another one may have its id by now."""
+        """Return whether this watcher is still active. Its ID may have been reused."""
         return self._watchers.get(watcher.id) is watcher
 
     def _told(self, watcher: Watcher, store: Store, events: list[Event], revision: int) -> Steps[list[bytes]]:
@@ -413,7 +413,7 @@ class _Stream:
     def _responses(
         self, watcher: Watcher, events: list[Event], revision: int, store: Store
     ) -> Steps[list[bytes]]:
-        """The serialised response, or its fragments when it is large and the client takes fragments."""
+        """Return the serialized response, fragmented if it is large and the watch allows it."""
         head = self._answers.header(revision)
         if watcher.id:
             head += b"\x10" + encode_varint(watcher.id & 0xFFFFFFFFFFFFFFFF)
@@ -434,6 +434,6 @@ class _Stream:
 
 
 def _as_reason(error: RpcError) -> str:
-    """A refusal as etcd puts it into a watch's cancel reason: as its gRPC library prints an error."""
+    """Format an error as etcd does for a cancel reason, in grpc-go's error syntax."""
     words = error.code.name.split("_")
     return f"rpc error: code = {''.join(word.capitalize() for word in words)} desc = {error.message}"

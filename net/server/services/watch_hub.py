@@ -1,9 +1,8 @@
-"""All watch streams of one member: who is told of which event.
+"""Dispatch applied events to the watchers of all streams on one member.
 
-The node hands over the events of each applied batch. A look-up per event finds the synced watchers it
-concerns; each queues it and wakes its stream's task, which does the sending. Watchers that are catching up
-are not in the index: they read the store until there is nothing left to read, and enter it then, in the same
-turn, so no event falls between. Events that are more than any queue holds are not looked up one by one.
+An index lookup per event finds the synced watchers; each queues the event and wakes its stream's sender.
+Lagging watchers are not indexed. They read the store until they catch up and then join the index without
+yielding, so no event is missed. For a very large batch, the affected watchers fall back to reading the store.
 """
 
 from __future__ import annotations
@@ -20,32 +19,32 @@ from .watcher import Watcher
 
 __all__ = ["HubStream", "WatchHub"]
 
-_MANY_EVENTS: Final = 10_000  # at once
+_MANY_EVENTS: Final = 10_000  # in one batch
 
 
 class HubStream(Protocol):
-    """What the hub needs of a stream."""
+    """The stream interface that the hub uses."""
 
     def wake(self, watcher: Watcher) -> None:
-        """The watcher is owed something."""
+        """Signal that the watcher has output pending."""
 
     @property
     def watch_count(self) -> int:
-        """Open watches of the stream."""
+        """The number of open watches on the stream."""
 
     def notice_quiet(self) -> None:
-        """Progress is due for watchers that asked for it and were told nothing for a while."""
+        """Schedule progress notifications for idle watchers that requested them."""
 
     def shut(self) -> None:
-        """The member stops."""
+        """End the stream, at shutdown."""
 
 
 class WatchHub:
-    """The synced watchers of one member, and its streams.
+    """The streams and synced watchers of one member.
 
     Args:
-        store: gives the store as it is; a function, because restoring a snapshot replaces it.
-        subscribe: registers for the events of applied batches, and returns the way out.
+        store: Returns the current store, which a snapshot can replace.
+        subscribe: Subscribes to applied events and returns an unsubscribe function.
     """
 
     def __init__(
@@ -63,38 +62,38 @@ class WatchHub:
 
     @property
     def watcher_count(self) -> int:
-        """Synced watchers."""
+        """The number of synced watchers."""
         return len(self._watchers)
 
     @property
     def pending_events(self) -> int:
-        """Events that wait to be sent to synced watchers."""
+        """The number of events queued for synced watchers."""
         return sum(watcher.pending for watcher in self._watchers.values())
 
     def add_stream(self, stream: HubStream) -> int:
-        """Register a stream; its number."""
+        """Register a stream and return its number."""
         self._next_stream += 1
         self.streams[self._next_stream] = stream
         return self._next_stream
 
     def drop_stream(self, number: int) -> None:
-        """Forget a stream; its watchers must have been dropped."""
+        """Unregister a stream. Its watchers must already be removed."""
         self.streams.pop(number, None)
 
     def enter(self, number: int, watcher: Watcher) -> None:
-        """A watcher of stream ``number`` is synced: tell it of new events."""
+        """Start delivering new events to a synced watcher of stream ``number``."""
         key = (number, watcher.id)
         self._watchers[key] = watcher
         self._index.add(watcher.start, watcher.end, key)
 
     def leave(self, number: int, watcher: Watcher) -> None:
-        """Stop telling a watcher; harmless when it is not told."""
+        """Stop delivering events to a watcher. Idempotent."""
         key = (number, watcher.id)
         if self._watchers.pop(key, None) is not None:
             self._index.remove(watcher.start, watcher.end, key)
 
     def catch_up(self, told: int) -> None:
-        """A snapshot has replaced the store: who was told up to revision ``told`` reads on from there."""
+        """After a snapshot, make all watchers read the new store from revision ``told`` + 1."""
         watchers, self._watchers, self._index = self._watchers, {}, WatchIndex()
         for (number, _), watcher in watchers.items():
             watcher.fall_behind(told + 1)
@@ -115,7 +114,7 @@ class WatchHub:
                     self.streams[key[0]].wake(watcher)
 
     def _leave_to_the_store(self, events: Sequence[Event]) -> None:
-        """Of very many events, only find out whom they concern: those watchers read them as the past."""
+        """Make the watchers affected by a very large batch read it from the store instead."""
         keys = sorted([event.record.key for event in events])
         revision = events[0].record.mod_revision
         for (number, _), watcher in list(self._watchers.items()):

@@ -1,9 +1,9 @@
-"""One watch: what it wants, what it has been told, and what it is owed.
+"""The state of one watch: its filters, position and pending events.
 
-A watcher is *synced* when it is owed nothing older than the events in its queue, and *lagging* when it must
-read its past from the store. Every watcher that starts in the past lags, and so does a synced one whose
-client is too slow: its queue is dropped and the store is the queue. So a watcher's memory is bounded whatever
-its client does. A whole revision is always told at once.
+A watcher is *synced* if all of its undelivered events are in its queue, and *lagging* if it must read them
+from the store. A watcher lags if it starts at a past revision, or if a slow client overflows its queue, which
+is then dropped. Memory per watcher is therefore bounded. The events of a revision are always delivered
+together.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from tercet.core.mvcc.store import Store
 
 __all__ = ["CHUNK_BYTES", "Watcher", "cut_at_revision"]
 
-_MAX_PENDING = 1000  # events queued for one watcher
+_MAX_PENDING = 1000  # queued events per watcher
 _MAX_PENDING_BYTES = 1 << 20
-_READ_EVENTS = 1000  # events looked at in one step of catching up
-CHUNK_BYTES = 512 << 10  # about what one response may carry, in whole revisions
+_READ_EVENTS = 1000  # events scanned per catch-up step
+CHUNK_BYTES = 512 << 10  # approximate response size, rounded to complete revisions
 
 
 class Watcher:
-    """State of one watch.
+    """The state of one watch.
 
     Args:
-        end: exclusive; None: unbounded.
-        next_revision: the first revision that has not been sent yet.
-        start_revision: as requested; 0: the watch starts after the revision at which it was created.
-        no_put: leave out puts; ``no_delete`` likewise.
+        end: Exclusive; None means unbounded.
+        next_revision: The first revision that has not been sent yet.
+        start_revision: As requested; 0 starts after the revision at which the watch was created.
+        no_put: Filter out puts. ``no_delete`` filters out deletions.
     """
 
     __slots__ = (
@@ -75,19 +75,19 @@ class Watcher:
         self.fragment = fragment
         self.progress_notify = progress_notify
         self.lagging = True
-        self.quiet = True  # nothing was sent since progress was last looked at
+        self.quiet = True  # nothing was sent since the last progress check
         self.progress_due = False
         self._pending: list[Event] = []
         self._pending_bytes = 0
 
     @property
     def owed(self) -> bool:
-        """There is something to send."""
+        """Whether there is something to send."""
         return self.lagging or self.progress_due or bool(self._pending)
 
     @property
     def pending(self) -> int:
-        """Events that wait to be sent."""
+        """The number of queued events."""
         return len(self._pending)
 
     def accepts_progress(self, revision: int) -> bool:
@@ -99,24 +99,25 @@ class Watcher:
         return revision >= self.start_revision
 
     def is_outrun(self, store: Store) -> bool:
-        """Whether a compaction has taken something that it is still to be told."""
+        """Return whether compaction has removed an event that this watcher still needs."""
         queued = self._pending
         oldest = queued[0].record.mod_revision if queued else self.next_revision
-        if oldest >= store.compacted:  # as almost always
+        if oldest >= store.compacted:  # the common case
             return False
         return self.lagging or any(store.may_lack(event.record) for event in queued)
 
     def wants(self, event: Event) -> bool:
-        """Neither told already, nor before the start, nor filtered out."""
+        """Return whether the event is at or after ``next_revision`` and passes the filters."""
         if event.record.mod_revision < self.next_revision:
             return False
         return not (self.no_put if event.record.version else self.no_delete)
 
     def offer(self, event: Event) -> bool:
-        """Queue a new event of a synced watcher.
+        """Queue a new event for a synced watcher.
 
         Returns:
-            False when the queue was full: it is dropped, and the watcher lags from its first event on.
+            False if the queue was full. It is then dropped, and the watcher lags from the first dropped
+                event.
         """
         if len(self._pending) >= _MAX_PENDING or self._pending_bytes >= _MAX_PENDING_BYTES:
             self.fall_behind(0)
@@ -126,26 +127,26 @@ class Watcher:
         return True
 
     def fall_behind(self, revision: int) -> None:
-        """Read on from the store: from the first event still queued, else from ``revision`` at least."""
+        """Switch to reading the store, from the first queued event or else no earlier than ``revision``."""
         queued = self._pending
         self.read_from(queued[0].record.mod_revision if queued else max(self.next_revision, revision))
 
     def read_from(self, revision: int) -> None:
-        """Read the store from ``revision`` on, whatever is queued."""
+        """Drop the queue and read the store from ``revision``."""
         self.next_revision = revision
         self._pending = []
         self._pending_bytes = 0
         self.lagging = True
 
     def take(self, store: Store) -> tuple[list[Event], int]:
-        """The next events to tell, in whole revisions, and the revision the response speaks for."""
+        """Return the next events, in complete revisions, and the revision for the response header."""
         return finish(self.read(store)) if self.lagging else self._take_pending(store)
 
     def read(self, store: Store) -> Steps[tuple[list[Event], int]]:
-        """As ``take`` for a lagging watcher: a bounded piece of the past, in steps if a revision is large.
+        """Like ``take`` for a lagging watcher: read a bounded batch of history, incrementally.
 
-        It is synced when nothing is left to read. It is not outrun, and the caller has pinned the past that
-        it needs if there is more than one step.
+        The watcher becomes synced when nothing remains. It must not be compacted, and the caller must pin the
+        history if it yields between steps.
         """
         found, after = yield from store.events_in_pages(
             self.next_revision, self.start, self.end, _READ_EVENTS
@@ -177,9 +178,9 @@ class Watcher:
         return told, revision
 
     def encode(self, events: list[Event], store: Store) -> Iterator[bytes]:
-        """Each event as field 11 of a ``WatchResponse``, without tag and length.
+        """Yield each event encoded as field 11 of a ``WatchResponse``, without tag and length.
 
-        A previous record that only a compacted revision could show is left out, as etcd does.
+        As in etcd, prev_kv is omitted if it belongs to a compacted revision.
         """
         for event in events:
             known = self.prev_kv and event.record.mod_revision > store.compacted
@@ -187,7 +188,7 @@ class Watcher:
 
 
 def cut_at_revision(events: list[Event], limit: int) -> int:
-    """How many events from the front make whole revisions of about ``limit`` bytes; all of one at least."""
+    """Return the length of a prefix of about ``limit`` bytes that has at least one revision, all complete."""
     size = 0
     for place, event in enumerate(events):
         if place and size >= limit and event.record.mod_revision != events[place - 1].record.mod_revision:

@@ -1,1 +1,1 @@
-"""etcd's API 2 over HTTP: keys, members, statistics, users."""
+"""etcd's v2 HTTP API: keys, members, statistics and auth."""

@@ -1,7 +1,7 @@
-"""Who may use API 2: HTTP Basic, checked against the users and roles of ``core.v2.auth``.
+"""Authorization for the v2 API: HTTP Basic auth against the users and roles of ``core.v2.auth``.
 
-Checking a password costs tens of milliseconds on purpose, and clients send theirs with each request; so the
-member remembers for a while which one was right for which hash.
+A password check deliberately takes tens of milliseconds and clients send the password with every request, so
+the member caches successful checks per password hash.
 """
 
 from __future__ import annotations
@@ -29,32 +29,32 @@ _REMEMBERED_MAX: Final = 1000
 
 
 class Access:
-    """The users of one member's API 2."""
+    """Authorizes v2 requests and stores v2 users and roles for one member."""
 
     def __init__(self, node: Node, passwords: Passwords) -> None:
         self._node = node
         self._passwords = passwords
-        self._right: OrderedDict[bytes, None] = OrderedDict()  # passwords that were right, with their hashes
+        self._right: OrderedDict[bytes, None] = OrderedDict()  # LRU cache of verified passwords
 
     @property
     def tree(self) -> Tree:
-        """What is known of users and roles here."""
+        """This member's tree of users and roles."""
         return self._node.machine.v2.secrets
 
     @property
     def on(self) -> bool:
-        """Requests are checked."""
-        return enabled(self._node.machine.v2.secrets)  # asked for each request
+        """Whether v2 auth is enabled."""
+        return enabled(self._node.machine.v2.secrets)  # hot path: evaluated for every request
 
     async def is_root(self, request: Request) -> bool:
-        """Whether a request may change members and users."""
+        """Return whether the request may change members and users."""
         if not self.on:
             return True
         user = await self._user(request)
         return user is not None and ROOT in (user.roles or ())
 
     async def may(self, request: Request, key: str, *, recursive: bool) -> bool:
-        """Whether a request may read a key, or change it."""
+        """Return whether the request may read or write ``key``, depending on its method."""
         if not self.on:
             return True
         write = request.method not in ("GET", "HEAD")
@@ -66,11 +66,11 @@ class Access:
         return any(role and role_allows(role, key, write=write, recursive=recursive) for role in roles)
 
     async def _user(self, request: Request) -> User | None:
-        """Who makes a request, by name and password; None: nobody that is known."""
+        """Authenticate the request by name and password; return None on failure."""
         scheme, _, text = request.headers.get("authorization", "").partition(" ")
         try:
             name, colon, password = b64decode(text, validate=True).decode().partition(":")
-        except ValueError:  # no base64, or no UTF-8 in it
+        except ValueError:  # invalid base64 or UTF-8
             return None
         user = find_user(self.tree, name) if colon and scheme.lower() == "basic" else None
         if user is None or not user.password:
@@ -89,17 +89,17 @@ class Access:
     # ---- changes
 
     async def hash(self, password: str) -> str:
-        """As it is stored."""
+        """Return the password hash in its stored form."""
         return b64decode(await self._passwords.hash(password)).decode()
 
     async def put(self, path: str, value: object, before: int) -> None:
-        """Store a user, a role or the switch.
+        """Store a user, a role or the auth-enabled flag.
 
         Args:
-            before: the index at which the old value was read; 0: there must be none.
+            before: the modified index of the old value; 0 if it must not exist.
 
         Raises:
-            V2Error: it is there already, is gone, or was changed meanwhile.
+            V2Error: the node already exists, was deleted, or was modified concurrently.
         """
         if ENABLED not in self.tree.nodes:
             for directory in SETUP:
@@ -110,7 +110,7 @@ class Access:
         await self._write(request)
 
     async def delete(self, path: str) -> None:
-        """Forget a user or a role; raises ``V2Error``."""
+        """Delete a user or a role. Raises ``V2Error``."""
         await self._write(Write("DELETE", path, 0, secret=True))
 
     async def _make(self, path: str, value: str = "", *, is_dir: bool = False) -> None:

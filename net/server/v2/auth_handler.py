@@ -1,4 +1,4 @@
-"""``/v2/auth``: the switch, users and roles.
+"""The ``/v2/auth`` endpoints: enabling auth, users and roles.
 
 Source: etcd's ``server/etcdserver/api/v2http/client_auth.go``.
 """
@@ -22,17 +22,17 @@ from .errors import complaint, no_credentials
 __all__ = ["AUTH_PATH", "AuthHandler"]
 
 AUTH_PATH: Final = "/v2/auth"
-_ATTEMPTS: Final = 10  # to change what others change at the same time
+_ATTEMPTS: Final = 10  # for updates that conflict with concurrent ones
 _CHANGED_MEANWHILE: Final = (Reason.TEST_FAILED, Reason.NODE_EXIST, Reason.KEY_NOT_FOUND)
 
 _Asked = TypeVar("_Asked", User, Role)
 
 
 class AuthHandler:
-    """The users and roles of one member's API 2.
+    """Handles ``/v2/auth`` requests.
 
     Args:
-        cluster: the header that names the cluster.
+        cluster: the cluster ID header.
     """
 
     def __init__(self, access: Access, cluster: tuple[str, str]) -> None:
@@ -40,7 +40,7 @@ class AuthHandler:
         self._headers: Headers = [JSON, cluster]
 
     async def answer(self, request: Request) -> Response:
-        """The answer to a request whose path is below ``AUTH_PATH``."""
+        """Handle a request under ``AUTH_PATH``."""
         kind, slash, name = request.path[len(AUTH_PATH) + 1 :].rstrip("/").partition("/")
         if kind not in ("enable", "users", "roles") or (slash and kind == "enable"):
             return plain_error(404, "404 page not found")
@@ -61,7 +61,7 @@ class AuthHandler:
             except RpcError as error:
                 if not isinstance(error, V2Error) or error.reason not in _CHANGED_MEANWHILE:
                     return complaint(500, error.message, self._headers)
-        return complaint(409, "auth: changed by others at the same time", self._headers)
+        return complaint(409, "auth: too many concurrent modifications", self._headers)
 
     def _say(self, value: Any, status: int = 200) -> Response:
         return Response(status, self._headers, go_json(value) + b"\n")
@@ -132,7 +132,7 @@ class AuthHandler:
         return User(asked.user, await self._access.hash(asked.password), roles)
 
     def _shown(self, name: str) -> dict[str, Any]:
-        """A user with the whole of its roles; those that do not exist are left out."""
+        """Return a user with expanded roles, omitting roles that do not exist."""
         tree = self._access.tree
         user = rules.find_user(tree, name)
         roles = [rules.find_role(tree, role) for role in (user.roles or () if user is not None else ())]
@@ -185,7 +185,7 @@ def _leave_root_alone(name: str) -> None:
 
 
 def _plain(status: int, text: str) -> PermissionDenied:
-    """A refusal in words that do not begin as the others do."""
+    """Return an error whose message has no ``auth:`` prefix."""
     refusal = PermissionDenied(status, "")
     refusal.args = (text,)
     return refusal

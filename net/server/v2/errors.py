@@ -1,4 +1,4 @@
-"""What pages of API 2 other than ``/v2/keys`` say when they refuse: a message as JSON, without a line end."""
+"""Error responses of the v2 endpoints other than ``/v2/keys``: a JSON message without a trailing newline."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ __all__ = ["complaint", "no_credentials"]
 
 
 def complaint(status: int, text: str, headers: Sequence[tuple[str, str]] = (JSON,)) -> Response:
-    """Refuse with a message."""
+    """Return an error response with a message."""
     return Response(status, list(headers), go_json({"message": text}))
 
 
 def no_credentials() -> Response:
-    """Refuse somebody who is not root."""
+    """Return the 401 response for a caller that is not root."""
     return complaint(401, "Insufficient credentials")

@@ -1,12 +1,11 @@
-"""``/v2/keys``: reading, writing and waiting.
+"""The ``/v2/keys`` endpoint: reads, writes and watches.
 
-A read is answered from this member's own state, with ``quorum=true`` after a linearizable read point. A write
-goes through the log, and its answer is the event that it made. ``wait=true`` answers with a head at once and
-with an event when there is one.
+A read is served from local state, with ``quorum=true`` after a ReadIndex round. A write goes through the log,
+and its response is the resulting event. ``wait=true`` sends the headers immediately and the body when an
+event occurs.
 
-Requests come by two ways: most by the short one (``take``), which costs no task; the others, with a user's
-name, an unusual path or a stream of events, by the long one (``answer``). What they ask
-is done by the same code.
+Most requests use the fast path (``take``), which needs no task. Requests with credentials, an unusual path or
+an event stream use the general path (``answer``). Both paths execute requests with the same code.
 """
 
 from __future__ import annotations
@@ -41,28 +40,28 @@ KEYS_PATH: Final = "/v2/keys"
 _METHODS: Final = ("HEAD", "GET", "PUT", "POST", "DELETE")
 _FORM: Final = "application/x-www-form-urlencoded"
 _NO_CREDENTIALS: Final = V2Error(Reason.UNAUTHORIZED, "Insufficient credentials")
-#: Paths that have to be looked at more closely.
+#: Substrings that send a path to the general path for normalization.
 _UNTIDY: Final = ("%", "//", "/.", "?")
 _READS_KEPT: Final = 4096
 _FILES_KEPT: Final = 4096
-_TARGET_KEPT: Final = 512  # bytes; longer ones are read anew each time
-#: Answers with more nodes are made beside the loop.
+_TARGET_KEPT: Final = 512  # bytes; longer targets are not cached
+#: Listings with more nodes are built outside the event loop.
 LONG_NODES: Final = 5000
 
 
-#: An answer before it has headers: status, index of the store, body.
+#: A response without headers: status, store index, body.
 _Told: TypeAlias = tuple[int, int, bytes]
 _Done: TypeAlias = Callable[[int, int, bytes], None]
 #: See ``FastRequest.again``.
 _Again: TypeAlias = Callable[[bytes], bool]
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_WRITE: Final = Command.V2_WRITE  # Python takes 0.1 µs to find a member of an Enum
+_WRITE: Final = Command.V2_WRITE  # an Enum member lookup costs 0.1 µs
 _NO_FILE: Final = (Node(), b"")
 
 
 class KeysHandler:
-    """The keys of one member. Args: ``cluster``: the header that names the cluster."""
+    """Handles ``/v2/keys`` requests. ``cluster`` is the cluster ID header."""
 
     def __init__(self, world: World, node: Member, access: Access, cluster: tuple[str, str]) -> None:
         self._clock = world.clock
@@ -71,17 +70,17 @@ class KeysHandler:
         self._access = access
         self._cluster = cluster
         self._first_lines = f"Content-Type: application/json\r\n{cluster[0]}: {cluster[1]}\r\n".encode()
-        self._aside = trio.Lock()  # one long listing at a time: each holds a copy of all nodes
-        self._reads: dict[bytes, Read] = {}  # by what was asked for, on the short way
-        self._files: dict[str, tuple[Node, bytes]] = {}  # what was told of them last, by path
+        self._aside = trio.Lock()  # one large listing at a time, because each copies all nodes
+        self._reads: dict[bytes, Read] = {}  # fast path: parsed GETs by request target
+        self._files: dict[str, tuple[Node, bytes]] = {}  # cached response bodies by path
         self._lines_for, self._last_lines = (-1, 0, 0), b""
         self.watchers = Watchers(lambda: node.machine.v2)
-        self.received: defaultdict[str, int] = defaultdict(int)  # requests that were understood, by method
+        self.received: defaultdict[str, int] = defaultdict(int)  # valid requests, by method
 
-    # ---- the long way
+    # ---- general path
 
     async def answer(self, request: Request) -> Response:
-        """The answer to a request whose path is ``KEYS_PATH`` or below."""
+        """Handle a request for ``KEYS_PATH`` or a path under it."""
         method = request.method
         if method not in _METHODS:
             return plain_error(405, "Method Not Allowed", [("Allow", ",".join(_METHODS))])
@@ -89,7 +88,7 @@ class KeysHandler:
         try:
             form = parse_form(_body_form(request), request.search)
             asked = self._parse(method, path, form)
-            named = request.path[len(KEYS_PATH) :] or "/"  # with its last slash: /a/ is a part of /a/*
+            named = request.path[len(KEYS_PATH) :] or "/"  # keep the trailing slash: /a/ matches /a/*
             if not await self._access.may(request, named, recursive=asked.recursive):
                 raise _NO_CREDENTIALS.with_traceback(None)
             if method == "GET" and isinstance(asked, Read) and asked.wait and not asked.quorum:
@@ -126,12 +125,12 @@ class KeysHandler:
         return found[0]
 
     def _is_long(self, read: Read) -> bool:
-        """Whether so many nodes may be in the answer that everything else would wait for it."""
+        """Return whether the listing may be large enough to stall the event loop."""
         tree = self._node.machine.v2.tree
         return tree.holds_more(read.path, LONG_NODES, recursive=read.recursive)
 
     async def _look_aside(self, read: Read) -> _Told:
-        """Copy the nodes, which is quick, and make the answer beside the loop."""
+        """Copy the nodes, which is fast, and build the listing outside the event loop."""
         if read.quorum:
             await self._node.wait_read_point()
         async with self._aside:
@@ -154,10 +153,10 @@ class KeysHandler:
         tell, leave = partial(_tell, watcher, read.stream), partial(self.watchers.leave, watcher)
         return StreamedResponse(200, headers, tell, leave)
 
-    # ---- the short way
+    # ---- fast path
 
     def take(self, request: FastRequest, reply: Reply) -> bool:
-        """Answer a request with ``reply``, now or later; False: it must take the long way."""
+        """Handle a request through ``reply``, now or later; return False if it needs the general path."""
         if request.method == b"GET":
             request.again = self._reader(request, reply)
         elif request.method in (b"PUT", b"POST", b"DELETE"):
@@ -165,7 +164,7 @@ class KeysHandler:
         return request.again is not None and request.again(request.body)
 
     def _reader(self, request: FastRequest, reply: Reply) -> _Again | None:
-        """What answers GETs with this head."""
+        """Return a reusable handler for GETs with this request head, or None."""
         read = self._reads.get(request.target) or self._learn(request.target)
         if read is None:
             return None
@@ -188,7 +187,7 @@ class KeysHandler:
         return answer
 
     def _learn(self, target: bytes) -> Read | None:
-        """What a GET asks for; None: the long way must find out."""
+        """Parse and cache a GET target; return None if it needs the general path."""
         path, _, search = target.decode("latin-1").partition("?")
         key = _tidy_key(path)
         if not key:
@@ -206,7 +205,7 @@ class KeysHandler:
         return read
 
     def _writer(self, request: FastRequest, reply: Reply) -> _Again | None:
-        """What carries out writes with this head."""
+        """Return a reusable handler for writes with this request head, or None."""
         method = request.method.decode()
         path, _, search = request.target.decode("latin-1").partition("?")
         key = _tidy_key(path)
@@ -219,7 +218,7 @@ class KeysHandler:
         def write(body: bytes) -> bool:
             if method == "DELETE":
                 body = b""
-            if self._access.on or (body and not is_form):  # or its type is written in another way
+            if self._access.on or (body and not is_form):  # the content type may be spelled differently
                 return False
             lone = None if search else write_of_value(method, key, body, self._now())
             if lone is not None:
@@ -237,7 +236,7 @@ class KeysHandler:
         return write
 
     def _promise(self, read: Read, promise: Promise, done: _Done) -> None:
-        """Answer with the next event, when there is one."""
+        """Register a one-shot watcher that responds with the next event."""
         try:
             watcher = self.watchers.enter(
                 read.path, recursive=read.recursive, from_index=read.wait_index, once=True
@@ -258,7 +257,7 @@ class KeysHandler:
             reply(status, b"%bX-Etcd-Index: %d\r\n" % (self._first_lines, index), body)
 
     def _lines(self, index: int) -> bytes:
-        """Headers of an answer that is no refusal: the last one's until the member has moved on."""
+        """Return the headers of a successful response, cached until an index or the term changes."""
         node = self._node
         place = (index, node.commit_index, node.term)
         if place != self._lines_for:
@@ -268,7 +267,7 @@ class KeysHandler:
             )  # fmt: skip
         return self._last_lines
 
-    # ---- what is asked
+    # ---- execution
 
     def _parse(self, method: str, path: str, form: Form) -> Read | Write:
         if method in ("GET", "HEAD"):
@@ -282,7 +281,7 @@ class KeysHandler:
         return int(self._clock.wall() * SECOND)
 
     def _do(self, asked: Read | Write, form: Form, done: _Done) -> None:
-        """Do what is asked, and call ``done`` with what came of it: now, or in the node's task."""
+        """Execute a request and call ``done`` with the result, immediately or from the node's task."""
         if isinstance(asked, Write):
             silent = form.get("noValueOnSuccess") in ("true", "1")
             self._node.propose(_WRITE, _encode(asked), partial(self._written, silent, done))
@@ -312,7 +311,7 @@ class KeysHandler:
         return 200, store.index, body
 
     def _keep(self, node: Node, body: bytes) -> None:
-        """Keep the answer that a file gives, which is the same until there is another node in its place."""
+        """Cache the response for a file. It stays valid until the node is replaced."""
         if not node.dir and node.expiration is None and len(body) <= BUFFER_BYTES:
             if len(self._files) >= _FILES_KEPT:
                 self._files.clear()
@@ -329,7 +328,7 @@ class KeysHandler:
         if error is not None:
             done(*_refusal(error))
             return
-        store = self._node.machine.v2  # nothing else has been applied since: the event is the newest
+        store = self._node.machine.v2  # nothing was applied since, so the last event is this write's
         event = store.newest
         body = b'{"action":"%b"}\n' % event.action.encode() if silent else event_json(event)
         done(201 if event.made_node else 200, store.index, body)
@@ -348,14 +347,14 @@ def _refusal(error: RpcError) -> _Told:
 
 
 def _tidy_key(path: str) -> str:
-    """The key that a path names; "": it is not one of ours, or not as plain as most."""
+    """Return the key of a simple ``/v2/keys`` path; "" for other paths and those that need normalization."""
     if not path.startswith(f"{KEYS_PATH}/") or not path.isascii() or any(part in path for part in _UNTIDY):
         return ""
     return path[len(KEYS_PATH) :].rstrip("/") or "/"
 
 
 async def _tell(watcher: Watcher, stream: bool, write: Callable[[bytes], Awaitable[None]]) -> None:
-    """One event, or with ``stream`` all that come."""
+    """Write one event, or all events if ``stream`` is set."""
     body = await watcher.next()
     while body is not None:
         await write(body)
@@ -363,7 +362,7 @@ async def _tell(watcher: Watcher, stream: bool, write: Callable[[bytes], Awaitab
 
 
 def _body_form(request: Request) -> str:
-    """The body, if it is a form; as with Go, those of DELETE are not looked at."""
+    """Return the body if it is a form. As in Go, the body of a DELETE is ignored."""
     if not request.body or request.method not in ("PUT", "POST"):
         return ""
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()

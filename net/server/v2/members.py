@@ -1,7 +1,6 @@
-"""``/v2/members`` and ``/v2/machines``: who the members are, and changing them.
+"""The ``/v2/members`` and ``/v2/machines`` endpoints: list and change the members.
 
-Changes go through the Cluster service, with its checks, and with its own permissions once those of API 3 are
-on: this is no way around them.
+Changes go through the Cluster service, so its checks and v3 authorization also apply here.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class _Urls(msgspec.Struct):
 
 
 class _Refused(Exception):
-    """The answer to a request that cannot be understood."""
+    """An error response with an HTTP status."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -46,7 +45,7 @@ class _Refused(Exception):
 
 
 class MembersHandler:
-    """Args: ``methods``: the services; ``cluster``: the header that names the cluster."""
+    """Handles member requests. ``methods`` holds the gRPC services; ``cluster`` is the cluster ID header."""
 
     def __init__(self, node: Node, methods: Methods, access: Access, cluster: tuple[str, str]) -> None:
         self._node = node
@@ -56,14 +55,14 @@ class MembersHandler:
         self._headers = [JSON, cluster]
 
     def machines(self, request: Request) -> Response:
-        """All client URLs as one line of text."""
+        """Return all client URLs as one line of text."""
         if request.method not in ("GET", "HEAD"):
             return plain_error(405, "Method Not Allowed", [("Allow", "GET,HEAD")])
         urls = sorted(url for member in self._node.members() for url in member.client_urls)
         return Response(200, [TEXT], ", ".join(urls).encode())
 
     async def answer(self, request: Request) -> Response:
-        """The answer to a request whose path is ``MEMBERS_PATH`` or below."""
+        """Handle a request for ``MEMBERS_PATH`` or a path under it."""
         if request.method not in _METHODS.split(","):
             return plain_error(405, "Method Not Allowed", [("Allow", _METHODS)])
         if request.method != "GET" and not await self._access.is_root(request):
@@ -117,7 +116,7 @@ class MembersHandler:
         return Response(204, [self._cluster])
 
     async def _call(self, request: Request, method: str, message: Message, name: str) -> bytes:
-        """Have the Cluster service do it; its response, or the refusal in the words of API 2."""
+        """Call the Cluster service and return its response; raise its error in v2 form."""
         call = InnerCall(message.SerializeToString(), {})
         try:
             self._methods.unary[f"/etcdserverpb.Cluster/{method}"](call)
@@ -130,7 +129,7 @@ class MembersHandler:
 
 
 def _refusal(error: RpcError, name: str) -> _Refused:
-    """What is the request's fault is said to be; etcd calls most of it an internal error."""
+    """Map client errors to 4xx statuses. etcd reports most of them as internal errors."""
     if error == rpc_errors.PEER_URL_EXISTS or error == rpc_errors.MEMBER_EXISTS:
         return _Refused(409, "membership: peerURL exists")
     if error == rpc_errors.MEMBER_NOT_FOUND:

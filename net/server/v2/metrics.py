@@ -1,4 +1,4 @@
-"""What API 2 counts, as samples under etcd's names: read only when somebody scrapes."""
+"""v2 API metrics under etcd's names, collected at scrape time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .watch import Watchers
 
 __all__ = ["v2_samples"]
 
-#: The actions of writes, by the names of their counts.
+#: The action label of each write counter.
 _WRITES: Final = {
     "sets": "set", "create": "create", "update": "update", "delete": "delete",
     "compareAndSwap": "compareAndSwap", "compareAndDelete": "compareAndDelete",
@@ -20,7 +20,7 @@ _WRITES: Final = {
 
 
 def v2_samples(store: V2Store, watchers: Watchers, received: Mapping[str, int]) -> Iterator[Sample]:
-    """The present values of one member; ``received``: requests by method."""
+    """Yield one member's current samples. ``received`` counts requests by method."""
     tally, name = store.tally, "etcd_debugging_store_"
     recursive = tally["recursive"]
     for action, reads in (("get", tally["getsSuccess"] - recursive), ("getRecursive", recursive)):

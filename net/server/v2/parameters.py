@@ -1,4 +1,4 @@
-"""The parameters of ``/v2/keys``, from the URL or the form, checked in etcd's order and with its errors.
+"""Parse the query and form parameters of ``/v2/keys``, with etcd's validation order and errors.
 
 Source: ``parseKeyRequest`` in etcd's ``server/etcdserver/api/v2http``, and Go's ``net/url`` for forms.
 """
@@ -17,7 +17,7 @@ from tercet.core.v2.values import Write
 
 __all__ = ["DEPTH_MAX", "Read", "parse_form", "parse_read", "parse_write", "write_of_value"]
 
-#: Levels that a path may have.
+#: Maximum number of path components.
 DEPTH_MAX: Final = 256
 
 Form = dict[str, str]
@@ -45,7 +45,7 @@ class Read(msgspec.Struct, frozen=True):
 
 
 def parse_form(*texts: str) -> Form:
-    """Fields of a form and of a query; of several with one name the first counts.
+    """Parse form bodies and query strings. The first occurrence of a name wins.
 
     Raises:
         V2Error: INVALID_FORM.
@@ -72,12 +72,12 @@ def _unquoted(text: str) -> str:
 
 
 def parse_read(path: str, form: Form) -> Read:
-    """What a GET or HEAD asks for; raises ``V2Error``."""
+    """Parse a GET or HEAD request. Raises ``V2Error``."""
     return _parse("GET", path, form)[0]
 
 
 def parse_write(method: str, path: str, form: Form, now: int) -> Write:
-    """What a PUT, POST or DELETE asks for; raises ``V2Error``.
+    """Parse a PUT, POST or DELETE request. Raises ``V2Error``.
 
     Args:
         now: nanoseconds since 1970.
@@ -98,9 +98,9 @@ def parse_write(method: str, path: str, form: Form, now: int) -> Write:
 
 
 def write_of_value(method: str, path: str, body: bytes, now: int) -> Write | None:
-    """What a form asks for that has a value, nothing else and no escapes, as nearly all have; None: another.
+    """Parse the common form that has only an unescaped ``value``; return None for any other form.
 
-    The same as ``parse_write``, in a fifth of the time.
+    The result equals that of ``parse_write``, but this is 5 times faster.
     """
     if _AND in body or _PERCENT in body or _PLUS in body or _SEMICOLON in body or not body.isascii():
         return None
@@ -110,7 +110,7 @@ def write_of_value(method: str, path: str, body: bytes, now: int) -> Write | Non
 
 
 def _parse(method: str, path: str, form: Form) -> tuple[Read, int, bool]:
-    """What all methods have; also ``prevIndex`` and ``dir``."""
+    """Parse the parameters common to all methods, plus ``prevIndex`` and ``dir``."""
     if path.count("/") > DEPTH_MAX:
         raise V2Error(Reason.INVALID_FORM, f"a key has at most {DEPTH_MAX} levels")
     prev_index = _number(form, "prevIndex", Reason.INDEX_NAN)

@@ -1,4 +1,4 @@
-"""A write of API 2 on its way through the log."""
+"""Propose a v2 write and wait for its result."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ async def write(node: Node, request: Write) -> tuple[Event, int]:
     """Replicate a write.
 
     Returns:
-        What it did (nothing that means anything for a ``secret`` one), and the store's index right after it.
+        Its event (meaningless for a ``secret`` write), and the store's index immediately after it.
 
     Raises:
-        V2Error: it cannot be done.
-        RpcError: it was not done, or nobody knows.
+        V2Error: the write was rejected.
+        RpcError: the write failed, or its outcome is unknown.
     """
     finished = trio.Event()
     done: list[tuple[Event, int]] = []
@@ -29,7 +29,7 @@ async def write(node: Node, request: Write) -> tuple[Event, int]:
 
     def finish(outcome: ApplyResult | RpcError) -> None:
         error = outcome.error if isinstance(outcome, ApplyResult) else outcome
-        if error is None:  # called before anything else is applied: the event is the newest
+        if error is None:  # nothing was applied since, so the last event is this write's
             store = node.machine.v2
             done.append((store.newest, store.index))
         else:

@@ -1,4 +1,4 @@
-"""What a member serves below ``/v2/``, and what it does for it beside requests."""
+"""Route requests under ``/v2/``, and run the v2 background tasks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ __all__ = ["V2Router"]
 
 
 class V2Router:
-    """API 2 of one member. ``run`` must be running on every member, also where the pages are not served."""
+    """One member's v2 API. ``run`` must run on every member, even if the API is disabled."""
 
     def __init__(
         self,
@@ -46,18 +46,18 @@ class V2Router:
         self._members = MembersHandler(node, methods, access, cluster)
         self._stats = StatsHandler(world, node, config.name, self._keys.watchers, peers, server)
         metrics = getattr(world.probe, "metrics", None)
-        if isinstance(metrics, Metrics):  # a simulated member keeps its numbers elsewhere
+        if isinstance(metrics, Metrics):  # simulated members have no metrics registry
             metrics.add_source(lambda: v2_samples(node.machine.v2, self._keys.watchers, self._keys.received))
         if config.enable_v2:
             node.subscribe_v2(lambda events, _: self._keys.watchers.tell(events))
             node.on_installed.append(lambda _: self._keys.watchers.catch_up())
 
     def take(self, request: FastRequest, reply: Reply) -> bool:
-        """As in ``FastHandler``."""
+        """See ``FastHandler``."""
         return request.target.startswith(b"/v2/keys/") and self._keys.take(request, reply)
 
     async def answer(self, world: World, request: Request) -> Response:
-        """The response to a request below ``/v2/``."""
+        """Handle a request under ``/v2/``."""
         path = request.path
         if _is_below(path, KEYS_PATH):
             return await self._keys.answer(request)
@@ -72,13 +72,13 @@ class V2Router:
         return plain_error(404, "404 page not found")
 
     async def run(self) -> None:
-        """Keys end when their time is over, and who waits is told; until cancelled."""
+        """Expire keys and notify watchers until canceled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keys.watchers.run)
             await self._expiry.run()
 
     def shut(self) -> None:
-        """End the answers that wait."""
+        """End all pending watch responses."""
         self._keys.watchers.end_all()
 
 

@@ -1,4 +1,4 @@
-"""``/v2/stats``: the member, the leader's followers, and what was done to the store."""
+"""The ``/v2/stats`` endpoints: statistics of the member, the leader's followers and the store."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _STORE: Final = (
 
 
 class StatsHandler:
-    """The statistics of the member ``name``."""
+    """Serves the statistics of the member ``name``."""
 
     def __init__(
         self, world: World, node: Node, name: str, watchers: Watchers, peers: Peers, server: PeerServer
@@ -50,7 +50,7 @@ class StatsHandler:
             self._led_since = self._clock.wall()
 
     def answer(self, request: Request) -> Response:
-        """The answer to a request whose path is below ``STATS_PATH``."""
+        """Handle a request under ``STATS_PATH``."""
         pages = {"self": self._self, "leader": self._followers, "store": self._store}
         page = pages.get(request.path[len(STATS_PATH) + 1 :])
         if page is None:
@@ -78,7 +78,7 @@ class StatsHandler:
         }
 
     def _traffic(self, way: str, traffic: Traffic) -> dict[str, Any]:
-        """Rates that are 0 are left out."""
+        """Return the traffic statistics of one direction, omitting zero rates."""
         batches, size = traffic.rates(self._clock.monotonic())
         rates = {f"{way}PkgRate": batches, f"{way}BandwidthRate": size}
         shown = {name: rate for name, rate in rates.items() if rate}

@@ -1,7 +1,7 @@
-"""Who waits for a change of a key of API 2, and who is told of which.
+"""v2 watchers and event dispatch.
 
-A watcher of a key is told what happens to it, and of the end of a directory above it; a recursive one is told
-of everything below, too, but not below hidden names that it has not named itself.
+A watcher receives the events of its key, and the deletion or expiry of any parent directory. A recursive
+watcher also receives the events of descendants, except those under a hidden name below the watched path.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from ..fanout import Fanout
 
 __all__ = ["EVENTS_WAITING_MAX", "Watcher", "Watchers"]
 
-#: Events that a slow client of a stream may be behind; then its answer ends, and it may ask again.
+#: Maximum backlog of a streaming watcher. Beyond it the response ends, and the client may retry.
 EVENTS_WAITING_MAX: Final = 100
 
 
 class Watcher:
-    """One client that waits for events from the index ``since`` on, which this member may not have reached.
+    """A client that waits for events from index ``since`` on, which this member may not have reached yet.
 
-    ``bodies`` are the events that it has not been sent yet, as JSON. With ``answer`` it is told one event by
-    that function, without a task that waits; b"": there will be none.
+    ``bodies`` holds the unsent events as JSON. If ``answer`` is set, it is called with one event, so that no
+    task has to wait; b"" means that the watch ended without an event.
     """
 
     def __init__(self, path: str, since: int, *, recursive: bool) -> None:
@@ -37,38 +37,38 @@ class Watcher:
         self.since = since
         self.recursive = recursive
         self.bodies: deque[bytes] = deque()
-        self.ended = False  # no more will come
+        self.ended = False  # no further events will be queued
         self.answer: Callable[[bytes], None] | None = None
         self._told = trio.Event()
 
     async def next(self) -> bytes | None:
-        """The next event; None: there is none any more, or it cannot be told."""
+        """Return the next event, or None once the watch has ended and the queue is empty."""
         while not self.bodies and not self.ended:
             self._told = trio.Event()
             await self._told.wait()
         return self.bodies.popleft() if self.bodies else None
 
     def offer(self, body: bytes) -> None:
-        """Keep an event for it; ``tell`` comes later."""
+        """Queue an event; ``tell`` delivers it later."""
         if len(self.bodies) >= EVENTS_WAITING_MAX:
             self.end()
         elif not self.ended:
             self.bodies.append(body)
 
     def tell(self) -> None:
-        """Tell what waits."""
+        """Deliver the queued events."""
         if self.answer is not None:
             answer, self.answer, self.ended = self.answer, None, True
             answer(self.bodies.popleft() if self.bodies else b"")
         self._told.set()
 
     def end(self) -> None:
-        """Tell no more than what waits."""
+        """End the watch after the queued events."""
         self.ended = True
         self.tell()
 
     def wants(self, event: Event) -> bool:
-        """Whether the event is for this client."""
+        """Return whether the event matches this watcher."""
         key, path = event.node.key, self.path
         if event.silent or event.node.modified < self.since:
             return False
@@ -80,26 +80,26 @@ class Watcher:
 
 
 class Watchers:
-    """All that wait on one member.
+    """All v2 watchers of one member.
 
     Args:
-        store: gives the store as it is; a function, because a snapshot from another member replaces it.
+        store: returns the current store, which installing a snapshot replaces.
     """
 
     def __init__(self, store: Callable[[], V2Store]) -> None:
         self._store = store
         self._by_path: dict[str, dict[Watcher, None]] = {}
         self.count = 0
-        self.entered = 0  # since the start
-        self._told = store().index  # the index up to which everybody was told
+        self.entered = 0  # cumulative
+        self._told = store().index  # the last index dispatched to watchers
         self._crowd = Fanout(Watcher.tell)
         self.run = self._crowd.run
 
     def enter(self, path: str, *, recursive: bool, from_index: int, once: bool) -> Watcher:
-        """Begin to wait, with what has happened since ``from_index``; 0: only what will happen.
+        """Register a watcher and queue the events since ``from_index``; 0 watches only future events.
 
         Args:
-            once: the client wants one event.
+            once: the client wants only one event.
 
         Raises:
             V2Error: EVENT_INDEX_CLEARED.
@@ -117,7 +117,7 @@ class Watchers:
         return watcher
 
     def leave(self, watcher: Watcher) -> None:
-        """It waits no longer; harmless when it did not."""
+        """Unregister a watcher. Idempotent."""
         here = self._by_path.get(watcher.path, {})
         if watcher in here:
             del here[watcher]
@@ -126,7 +126,7 @@ class Watchers:
                 del self._by_path[watcher.path]
 
     def tell(self, events: Sequence[Event]) -> None:
-        """These have happened, in this order."""
+        """Dispatch events, in order, to the matching watchers."""
         for event in events if self._by_path else ():
             if not event.silent:
                 found = [watcher for watcher in self._near(event) if watcher.wants(event)]
@@ -137,7 +137,9 @@ class Watchers:
         self._told = events[-1].node.modified
 
     def _near(self, event: Event) -> list[Watcher]:
-        """Those at the key, above it, and below it when it was a directory that is gone."""
+        """Return the watchers of the key and its ancestors, and of its descendants if a directory was
+        removed.
+        """
         key, by_path = event.node.key, self._by_path
         found = list(by_path.get("/", ()))
         at = key.find("/", 1)
@@ -152,9 +154,9 @@ class Watchers:
         return found
 
     def catch_up(self) -> None:
-        """A snapshot has replaced the store: tell what its history says has happened meanwhile.
+        """Dispatch the missed events from the history after a snapshot has replaced the store.
 
-        When that does not reach back far enough, everybody is sent away, to ask again.
+        If the history does not reach back far enough, end all watches so that the clients retry.
         """
         store = self._store()
         try:
@@ -167,6 +169,6 @@ class Watchers:
         self._told = store.index
 
     def end_all(self) -> None:
-        """Nobody waits any longer."""
+        """End all watches."""
         for watcher in [watcher for here in self._by_path.values() for watcher in here]:
             watcher.end()

@@ -1,108 +1,108 @@
 title:
-  en: Why a majority
-  zh: 为什么是多数派
+  en: Majority quorums
+  zh: 多数派
 about:
-  en: Copies on most members survive the loss of any few, and two majorities always meet.
-  zh: 多数成员上的副本能承受少数成员的丢失，而任何两个多数派必有交集。
+  en: Data on a majority survives the failure of any minority, because any two majorities overlap.
+  zh: 任意两个多数派必有交集，因此多数派上的数据能容忍任何少数成员的故障。
 source: Raft 2; 5.1
 scenes:
-  - chapter: {en: One list on three machines, zh: 三台机器上的同一份清单}
+  - chapter: {en: A replicated log, zh: 复制日志}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly campaign 1
       quietly settle
     say:
-      en: Three members keep the same list, the log. One of them, n1, leads for now. It decides what comes next in the list, and the others copy it.
-      zh: 三个成员保存同一份清单，也就是日志。其中 n1 目前是领导者。它决定清单里接下来写什么，其他成员照抄。
+      en: Three members store copies of the same log. n1 is the current leader. It decides the order of the entries, and the followers replicate them.
+      zh: 三个成员各保存同一份日志的副本。n1 是当前的领导者，它决定日志条目的顺序，跟随者负责复制。
   - do: |
       propose 1 x=1
       deliver 1->2
     say:
-      en: A client wants to write x=1. The leader puts it into its own log and sends it to the others. First n2 has it, too.
-      zh: 客户端想写入 x=1。领导者把它放进自己的日志，并发给其他成员。n2 先收到了。
+      en: A client writes x=1. The leader appends the entry to its log and sends it to the followers. n2 receives it first.
+      zh: 客户端写入 x=1。领导者把该日志条目追加到自己的日志，并发送给跟随者。n2 先收到。
   - ask:
-      en: n3 has not heard of x=1 yet. May the client be told that it is done?
-      zh: n3 还没有收到 x=1。现在可以告诉客户端“完成”了吗？
+      en: n3 has not received x=1 yet. Can the leader acknowledge the write to the client?
+      zh: n3 还没有收到 x=1。领导者可以向客户端确认写入吗？
     right:
       en: Yes, as soon as the leader knows that n2 has it
       zh: 可以，只要领导者知道 n2 已经有了
     wrong:
       - en: No, every member must have it first
         zh: 不行，必须所有成员都有
-      - en: Yes, it could have been told before anybody else had it
-        zh: 可以，在别人收到之前就可以了
+      - en: Yes, even before any follower has it
+        zh: 可以，甚至不必等任何跟随者收到
     because:
-      en: Two of three are a majority. Waiting for all would mean that a single broken machine stops everybody.
-      zh: 三个中的两个就是多数。如果要等所有成员，一台坏掉的机器就会让大家都停下来。
+      en: Two of three are a majority. If the leader waited for all members, a single failure would block the cluster.
+      zh: 三个成员中的两个就是多数派。如果等待所有成员，一个成员故障就会阻塞整个集群。
     do: deliver 2->1
     say:
-      en: n1 and n2 hold the entry, two of three. It is committed (the cell is filled), the client hears "done", and from now on it must never be lost.
-      zh: n1 和 n2 都有这个条目，三个中的两个。它已提交（格子被填满），客户端得到“完成”，从此它绝不能丢失。
+      en: n1 and n2, a majority, store the entry, so it is committed (the cell is filled). The leader acknowledges the write, which must never be lost from now on.
+      zh: n1 和 n2 构成多数派且都保存了该条目，因此它已提交（格子被填满）。领导者确认写入，此后它绝不能丢失。
     expect: "1: commit=2"
-  - chapter: {en: One breaks, zh: 坏了一个}
+  - chapter: {en: One failure, zh: 一个成员故障}
     do: |
       quietly lose
       crash 1
     say:
-      en: n1 breaks, the very machine that the client had spoken to. n3 still has no copy.
-      zh: n1 坏了，正是客户端联系过的那台机器。n3 仍然没有副本。
+      en: n1, the member that served the client, crashes. n3 still has no copy of the entry.
+      zh: 处理客户端请求的 n1 崩溃。n3 仍然没有该条目的副本。
   - ask:
       en: Is x=1 lost?
       zh: x=1 丢失了吗？
     right:
-      en: No, one of the two that are left must have it
+      en: No, one of the two remaining members must have it
       zh: 没有，剩下的两个里一定有一个有它
     wrong:
-      - en: Yes, the leader had it
+      - en: Yes, it was stored on the leader
         zh: 丢了，因为它在领导者那里
-      - en: That depends on which one is left
-        zh: 要看剩下的是哪一个
+      - en: It depends on which members remain
+        zh: 取决于剩下哪些成员
     because:
-      en: x=1 was on a majority, and the two that are left are a majority, too. Two majorities of the same three always share a member. Most of what follows rests on that.
-      zh: x=1 在一个多数派上，剩下的两个也是一个多数派。同样三个成员中的两个多数派必有共同的成员。后面的内容大多建立在这一点上。
+      en: x=1 was stored on a majority, and the two remaining members are also a majority. Any two majorities share at least one member. Most of Raft builds on this fact.
+      zh: x=1 保存在一个多数派上，剩下的两个成员也是多数派。任意两个多数派至少有一个共同成员。Raft 的大部分内容都以此为基础。
     do: |
       quietly campaign 2
       quietly settle
     say:
-      en: n2 leads now and brings n3 up to date. Nothing is lost.
-      zh: 现在 n2 领导，并让 n3 跟上进度。什么也没有丢。
+      en: n2 becomes leader and replicates the entry to n3. No data is lost.
+      zh: n2 成为领导者，并把该条目复制给 n3。没有数据丢失。
     expect: "2: leader"
-  - chapter: {en: Two break, zh: 坏了两个}
+  - chapter: {en: Two failures, zh: 两个成员故障}
     do: |
       crash 3
       propose 2 x=2
       quietly settle
     say:
-      en: Now n3 breaks as well. n2 writes x=2 into its own log, but one of three is no majority. The entry stays open, and the client waits.
-      zh: 现在 n3 也坏了。n2 把 x=2 写进自己的日志，但三个中的一个不是多数。条目悬而未决，客户端只能等待。
+      en: Now n3 crashes too. n2 appends x=2 to its log, but one of three is not a majority. The entry stays uncommitted, and the client waits.
+      zh: n3 也崩溃了。n2 把 x=2 追加到日志，但三个中的一个不是多数派。该条目无法提交，客户端只能等待。
   - ask:
-      en: Why does n2 not simply go on alone? It works, after all.
-      zh: n2 为什么不干脆自己继续？它毕竟还能工作。
+      en: n2 still works. Why does it not continue alone?
+      zh: n2 仍能工作。它为什么不独自继续？
     right:
-      en: It cannot know whether the others are broken, or only cut off and deciding something else
-      zh: 它无法知道其他成员是坏了，还是只是断开了、正在决定别的事情
+      en: The others might be partitioned rather than down, and committing different entries
+      zh: 其他成员可能没有崩溃，只是被网络分区隔开，并且正在提交别的条目
     wrong:
       - en: One machine would be too slow
         zh: 一台机器太慢
-      - en: It has no free space
-        zh: 它没有剩余空间
+      - en: It has no free disk space
+        zh: 它没有剩余磁盘空间
     because:
-      en: Seen from n2, a broken machine and a cut cable look the same. If both sides of a cut went on, there would be two different lists. So n2 does not tell anybody what is newest, either.
-      zh: 在 n2 看来，机器坏掉和网线断开是一样的。如果断开的两边都继续，就会有两份不同的清单。所以 n2 也不会告诉任何人什么是最新的。
+      en: n2 cannot distinguish a crash from a network partition. If both sides of a partition continued, their logs would diverge. For the same reason, n2 cannot serve linearizable reads.
+      zh: n2 无法区分崩溃和网络分区。如果分区两侧都继续工作，日志就会出现分歧。同理，n2 也不能提供线性一致读。
     do: |
       restart 3
       quietly tick 2
       quietly tick 2
       quietly settle
     say:
-      en: One of the two comes back, and the work goes on. Three members bear the loss of one, five the loss of two, seven the loss of three.
-      zh: 两个中有一个回来了，工作继续。三个成员能承受一个丢失，五个能承受两个，七个能承受三个。
+      en: n3 restarts, and the cluster makes progress again. Three members tolerate one failure, five tolerate two, and seven tolerate three.
+      zh: n3 重启，集群恢复工作。三个成员能容忍一个故障，五个能容忍两个，七个能容忍三个。
     expect: "2: leader commit=4"
 exercises:
-  - en: How many of four members may break? Why do people run three or five, and not four?
-    zh: 四个成员中可以坏几个？为什么人们用三个或五个，而不是四个？
-  - en: Click n2 in the last picture and cut it off. Which of the others can go on?
-    zh: 在最后一幅图中点击 n2 并把它隔离。其他成员中谁能继续？
+  - en: How many failures do four members tolerate? Why do clusters usually have three or five members, not four?
+    zh: 四个成员能容忍几个故障？为什么集群通常有三个或五个成员，而不是四个？
+  - en: At the last step, click n2 and isolate it. Can any other member make progress?
+    zh: 在最后一步点击 n2 并隔离它。其他成员还能继续工作吗？
 notes:
-  en: Let people answer the first question by a show of hands. Most say "all three", and the next scene is the reason for the whole course.
+  en: Take a show of hands on the first question. Most students answer "all three", and the next scene motivates the whole course.
   zh: 第一个问题让大家举手回答。多数人会说“三个都要”，而接下来的一幕正是整门课的理由。

@@ -1,20 +1,20 @@
 title:
-  en: Somebody has to lead
-  zh: 总得有人领头
+  en: Leader election
+  zh: 领导者选举
 about:
-  en: A clock runs out, a member asks for votes, and a majority makes it the leader of a term.
-  zh: 时钟走完，一个成员请求投票，多数派让它成为一个任期的领导者。
+  en: After an election timeout, a member requests votes, and a majority makes it the leader for a term.
+  zh: 选举超时后，成员请求投票，多数派的选票使它成为一个任期的领导者。
 source: Raft 5.1; 5.2
 scenes:
-  - chapter: {en: Nobody leads, zh: 没有领导者}
+  - chapter: {en: No leader, zh: 没有领导者}
     do: cluster 1 2 3 pre_vote=no check_quorum=no
     say:
-      en: Three members have just started. Nobody leads. Each waits to hear from a leader, and each for a different time. The ring around a member shows how much of its patience is gone.
-      zh: 三个成员刚刚启动，还没有领导者。每个成员都在等待领导者的消息，等待的时间各不相同。成员周围的圆环显示它的耐心已经用掉了多少。
+      en: Three members have just started as followers. Each waits for a leader until its randomized election timeout expires. The ring around a member shows how much of that timeout has elapsed.
+      zh: 三个成员刚以跟随者身份启动。每个成员都在等待领导者的消息，直到各自随机的选举超时到期。成员周围的圆环显示超时已经过去了多少。
   - do: campaign 1
     say:
-      en: n1 has waited long enough. It begins term 1, votes for itself, and asks the others for their votes. Now it is a candidate, and those who wait are followers. A term is like a reign. It has a number, and at most one leader.
-      zh: n1 等够了。它开始任期 1，投票给自己，并请求其他成员投票：它现在是候选者，还在等待的是跟随者。任期就像一个朝代，有一个编号，最多有一个领导者。
+      en: The election timeout of n1 expires. It becomes a candidate in term 1, votes for itself, and sends RequestVote to the others. Terms are numbered consecutively, and each has at most one leader.
+      zh: n1 选举超时。它成为任期 1 的候选人，投票给自己，并向其他成员发送 RequestVote。任期连续编号，每个任期最多有一个领导者。
   - ask:
       en: n1 has its own vote. How many more does it need?
       zh: n1 已经有自己的一票。它还需要几票？
@@ -23,64 +23,64 @@ scenes:
       - {en: Two, zh: 两票}
       - {en: None, zh: 不需要}
     because:
-      en: A majority of three is two, and it has voted for itself.
+      en: A majority of three is two, and n1 has voted for itself.
       zh: 三个中的多数是两个，而它已经投给了自己。
     do: |
       deliver 1->2
       deliver 2->1
     say:
-      en: n2 has not voted in this term, so it votes for n1. That makes two of three. n1 leads, and begins its reign with an empty entry.
-      zh: n2 在这个任期还没有投票，所以投给 n1。这样三票中有两票。n1 成为领导者，并以一个空条目开始它的任期。
+      en: n2 has not voted in this term, so it grants its vote. With two of three votes, n1 becomes leader and appends a no-op entry.
+      zh: n2 在本任期还没有投票，所以投给 n1。n1 获得三票中的两票，成为领导者，并追加一个空操作条目。
     expect: |
       1: leader term=1
       2: vote=1
   - do: quietly settle
     say:
-      en: Everybody hears it. As long as the leader lets them hear from it now and then (a heartbeat), their clocks start over, and nobody else stands for election.
-      zh: 所有成员都听到了。只要领导者时不时发出消息（心跳），他们的时钟就会重新开始，没有人会再去竞选。
+      en: The other members learn of the new leader. Its periodic heartbeats reset their election timers, so none of them starts an election.
+      zh: 其他成员得知新的领导者。领导者定期发送的心跳会重置它们的选举计时器，因此没有成员发起选举。
     expect: |
       2: leader=1
       3: leader=1
-  - chapter: {en: The leader is gone, zh: 领导者不见了}
+  - chapter: {en: Leader failure, zh: 领导者故障}
     do: crash 1
     say:
-      en: The leader breaks. Nobody announces that. There is only silence, and the clocks of n2 and n3 run on. They would do so, too, if n1 were only slow.
-      zh: 领导者坏了。没有人宣布这件事，只有沉默，n2 和 n3 的时钟继续走。即使 n1 只是变慢了，它们也会这样走下去。
+      en: The leader crashes. n2 and n3 are not notified. The heartbeats just stop, and their election timers keep running. A slow leader would look the same.
+      zh: 领导者崩溃。n2 和 n3 不会收到通知，只是心跳停止，选举计时器继续计时。领导者只是变慢时，情况看起来也一样。
   - ask:
       en: Which term will the next leader have?
       zh: 下一个领导者会在哪个任期？
     right: {en: "2", zh: "2"}
     wrong:
-      - en: 1, since it takes the place of n1
+      - en: 1, because it replaces n1
         zh: 1，因为它接替 n1
-      - en: None, until n1 is back
+      - en: None until n1 restarts
         zh: 没有，要等 n1 回来
     because:
-      en: Each attempt begins a new term. So everybody can tell an old leader from a new one by its number.
-      zh: 每次尝试都开始一个新任期。这样大家凭编号就能分清新旧领导者。
+      en: Every election starts a new term, so members can distinguish a stale leader from the current one by its term.
+      zh: 每次选举都开始一个新任期，因此成员可以根据任期区分过期的领导者和当前的领导者。
     do: |
       campaign 3
       deliver 3->2
       deliver 2->3
     say:
-      en: This time n3 is the first to lose patience. It asks for votes in term 2, and n2 gives its vote. Two of three again.
-      zh: 这次是 n3 先失去耐心。它在任期 2 请求投票，n2 投给了它。又是三票中的两票。
+      en: This time n3 times out first. It sends RequestVote for term 2, and n2 grants its vote. Two of three votes elect n3.
+      zh: 这次 n3 先超时。它发送任期 2 的 RequestVote，n2 投票给它。n3 以三票中的两票当选。
     expect: "3: leader term=2"
-  - chapter: {en: The old leader returns, zh: 旧领导者回来了}
+  - chapter: {en: The old leader returns, zh: 旧领导者恢复}
     do: |
       quietly settle
       restart 1
       quietly tick 3
       deliver 3->1
     say:
-      en: n1 starts again. The first message that it hears is from term 2, newer than its own. It takes the newer term and follows n3. No quarrel, only a larger number. A leader that was merely cut off does the same, but until it hears of the newer term it goes on leading the old one. So two may lead at once, though never in one term, and the older one has no majority any more.
-      zh: n1 重新启动。它听到的第一条消息来自任期 2，比自己的新。它接受较新的任期并跟随 n3。没有争吵，只有更大的编号。只是被切断的领导者也一样，但在听说更新的任期之前，它仍在领导旧的任期。所以可能同时有两个领导者，但绝不会在同一个任期，而且旧的那个已经没有多数派了。
+      en: n1 restarts and receives a message from term 2, which is higher than its own. It adopts that term and follows n3. A partitioned leader does the same, but it acts as leader until it sees the higher term. Two leaders can therefore exist at the same time, but never in the same term, and the stale one cannot reach a majority.
+      zh: n1 重启，收到来自任期 2 的消息，任期比自己的高。它更新任期并跟随 n3。被分区的领导者也一样，但在看到更高任期之前它仍以领导者身份工作。因此可能同时存在两个领导者，但绝不会在同一任期，而且过期的领导者得不到多数派。
     expect: "1: follower term=2 leader=3"
 exercises:
-  - en: At the second picture, let n2's clock run out as well. Who wins?
-    zh: 在第二幅图中，让 n2 的时钟也走完。谁会赢？
-  - en: What would happen if all clocks were equally long? The next lesson shows it.
-    zh: 如果所有时钟一样长会怎样？下一课会演示。
+  - en: At the second step, let the election timeout of n2 expire too. Which candidate wins?
+    zh: 在第二步让 n2 也选举超时。哪个候选人会当选？
+  - en: What would happen if all election timeouts were equal? The next lesson shows the answer.
+    zh: 如果所有选举超时都相同会怎样？下一课会演示。
 notes:
-  en: Ask who decides that the old leader is gone. Nobody does; a clock does, and it may be wrong. Raft has to stay safe when it is wrong.
-  zh: 问问大家，是谁决定旧领导者已经不在了。没有人决定，是时钟，而时钟可能会错。Raft 必须在它出错时也保持安全。
+  en: Ask how the cluster detects a failed leader. It only has timeouts, which can be wrong. Raft must stay safe when they are.
+  zh: 提问：集群如何检测领导者故障？只能靠超时，而超时可能误判。Raft 必须在误判时仍然安全。

@@ -1,9 +1,9 @@
 title:
-  en: The log is copied
-  zh: 日志的复制
+  en: Log replication
+  zh: 日志复制
 about:
-  en: What a write goes through until it is committed, and how the followers learn of it.
-  zh: 一次写入在提交之前经历了什么，跟随者又如何得知。
+  en: How a write is replicated and committed, and how followers learn the commit index.
+  zh: 写入如何被复制和提交，跟随者又如何得知提交索引。
 source: Raft 5.3
 scenes:
   - chapter: {en: One write, zh: 一次写入}
@@ -13,39 +13,39 @@ scenes:
       quietly settle
       propose 1 x=1
     say:
-      en: A client sends x=1 to the leader. The leader appends it at the end of its log, as entry 2 of term 1. The dashed frame says that nobody knows yet whether it will stay.
-      zh: 客户端把 x=1 发给领导者。领导者把它追加到日志末尾，成为任期 1 的条目 2。虚线框表示还没有人知道它是否会保留。
+      en: A client sends x=1 to the leader, which appends it to its log at index 2 in term 1. The dashed border means that the entry is not committed yet.
+      zh: 客户端把 x=1 发给领导者，领导者把它追加到日志的索引 2，任期为 1。虚线框表示该日志条目尚未提交。
   - do: deliver 1->2
     say:
-      en: With the new entry the leader sends which entry comes before it. n2 looks whether it has that one, from the same term. It has, so it appends.
-      zh: 领导者在发送新条目的同时，也说明它前面是哪个条目。n2 检查自己是否有那个条目、任期是否相同。有，所以追加。
+      en: AppendEntries carries the new entry and identifies the preceding one by prevLogIndex and prevLogTerm. The log of n2 has a matching entry, so n2 appends the new one.
+      zh: AppendEntries 携带新条目，并用 prevLogIndex 和 prevLogTerm 标识前一个条目。n2 的日志中有匹配的条目，所以它追加新条目。
   - do: deliver 2->1
     say:
-      en: As soon as entry 2 is on its disk, n2 confirms everything up to there. Two of three hold it, so the leader commits it. Only now the command is carried out (the tick ✓) and the client gets its answer.
-      zh: 条目 2 写入 n2 的磁盘之后，n2 才确认到那里为止的所有内容。三个中有两个持有它，所以领导者提交。直到现在命令才被执行（勾号 ✓），客户端才得到回答。
+      en: n2 persists entry 2 and then acknowledges it. Two of three members store the entry, so the leader commits it. Only now does it apply the command (the check mark ✓) and respond to the client.
+      zh: n2 持久化条目 2 之后发出确认。三个成员中有两个保存了它，所以领导者提交。此时领导者才应用命令（勾号 ✓）并响应客户端。
     expect: "1: commit=2"
   - ask:
-      en: Does n2 know already that entry 2 is committed?
+      en: Does n2 already know that entry 2 is committed?
       zh: n2 已经知道条目 2 提交了吗？
     right:
-      en: No, it has to be told
-      zh: 不知道，需要有人告诉它
+      en: No, the leader must notify it
+      zh: 不知道，需要领导者通知它
     wrong:
-      - en: Yes, it holds the entry itself
+      - en: Yes, it stores the entry
         zh: 知道，它自己就有这个条目
-      - en: Yes, it has confirmed it
+      - en: Yes, it has acknowledged the entry
         zh: 知道，它已经确认过了
     because:
-      en: n2 knows that it has the entry, not who else does. Only the leader counts.
-      zh: n2 只知道自己有这个条目，不知道还有谁有。只有领导者在计数。
+      en: n2 does not know which other members store the entry. Only the leader counts replicas.
+      zh: n2 不知道还有哪些成员保存了该条目。只有领导者统计副本数。
     do: settle
     say:
-      en: The leader's next message says how far it has committed. The followers commit that far, too.
-      zh: 领导者的下一条消息说明它提交到了哪里。跟随者也提交到那里。
+      en: The next AppendEntries carries the leader's commitIndex as leaderCommit, and the followers advance their commitIndex to match.
+      zh: 下一条 AppendEntries 通过 leaderCommit 携带领导者的 commitIndex，跟随者随之推进自己的 commitIndex。
     expect: |
       2: commit=2
       3: commit=2
-  - chapter: {en: One lags behind, zh: 有一个落后了}
+  - chapter: {en: A lagging follower, zh: 落后的跟随者}
     do: |
       crash 3
       quietly propose 1 x=2
@@ -53,33 +53,33 @@ scenes:
       quietly propose 1 x=3
       quietly settle
     say:
-      en: n3 breaks. Two writes go on without it.
-      zh: n3 坏了。另外两次写入在没有它的情况下继续。
+      en: n3 crashes. Two more writes commit without it.
+      zh: n3 崩溃。另外两次写入在没有它的情况下提交。
     expect: "1: commit=4"
   - ask:
-      en: n3 returns and lacks two entries. Who sees to it that it gets them?
-      zh: n3 回来了，缺少两个条目。谁负责让它得到它们？
+      en: n3 restarts and is missing two entries. Which party brings it up to date?
+      zh: n3 重启后缺少两个条目。由谁负责补齐？
     right: {en: The leader, zh: 领导者}
     wrong:
       - {en: The client that wrote them, zh: 写入它们的客户端}
       - {en: n3 copies them from n2, zh: n3 从 n2 复制}
     because:
-      en: Entries flow in one direction only, from the leader to the others. It remembers for each how far they agree, and repeats until they do.
-      zh: 条目只朝一个方向流动：从领导者到其他成员。它记住与每个成员一致到哪里，并不断重发直到一致。
+      en: Entries flow only from the leader to the followers. The leader tracks nextIndex and matchIndex for each follower and retries until the logs match.
+      zh: 日志条目只从领导者流向跟随者。领导者为每个跟随者维护 nextIndex 和 matchIndex，并不断重试直到日志一致。
     do: |
       quietly restart 3
       quietly tick 1
       quietly tick 1
       settle
     say:
-      en: The leader's first try does not fit, because n3 lacks what comes before. It says so, the leader steps back to where both agree, and sends all that is missing.
-      zh: 领导者的第一次尝试对不上，因为 n3 缺少前面的内容。它如实回答，领导者退回到双方一致的地方，把缺少的全部发送。
+      en: n3 rejects the first AppendEntries because it has no entry at prevLogIndex. The leader moves nextIndex back to where the logs match and sends the missing entries.
+      zh: n3 在 prevLogIndex 处没有条目，所以拒绝第一条 AppendEntries。领导者把 nextIndex 回退到日志一致的位置，并发送缺少的条目。
     expect: "3: last=4 commit=4"
 exercises:
-  - en: Lose the message from n1 to n2 in the second picture. Is the entry committed all the same?
-    zh: 在第二幅图中让 n1 到 n2 的消息丢失。条目仍然会提交吗？
-  - en: Let a message arrive twice. What changes?
+  - en: At the second step, drop the message from n1 to n2. Is the entry still committed?
+    zh: 在第二步丢弃 n1 发给 n2 的消息。该条目仍会提交吗？
+  - en: Duplicate a message. What changes?
     zh: 让一条消息到达两次。有什么变化？
 notes:
-  en: The answer to the client comes after the commit, not after the append. Point at the step.
+  en: The leader responds to the client after the commit, not after the append. Point out that step.
   zh: 给客户端的回答在提交之后，而不是追加之后。请指出是哪一步。

@@ -1,12 +1,12 @@
 title:
-  en: Logs that disagree
-  zh: 不一致的日志
+  en: Log repair
+  zh: 日志修复
 about:
-  en: Figure 7 of the paper. Six followers differ from a new leader, each in its own way, and all are repaired.
+  en: Figure 7 of the paper. A new leader repairs six followers whose logs differ from its own in different ways.
   zh: 论文的图 7。六个跟随者各以不同的方式与新领导者不一致，最后全部被修复。
 source: Raft 5.3, figure 7
 scenes:
-  - chapter: {en: A picture from the paper, zh: 论文中的一幅图}
+  - chapter: {en: Figure 7, zh: 图 7}
     do: |
       cluster 1 2 3 4 5 6 7 pre_vote=no check_quorum=no
       quietly holds 1 1 1 1 4 4 5 5 6 6 6 in=7
@@ -17,25 +17,25 @@ scenes:
       quietly holds 6 1 1 1 4 4 4 4 in=7
       quietly holds 7 1 1 1 2 2 2 3 3 3 3 3 in=7
     say:
-      en: Years of crashes have led to this. n1 is about to lead; n2 to n7 are (a) to (f) of the paper's figure 7. Each colour is a term. A red line marks places where the logs differ.
-      zh: 多次崩溃之后成了这个样子。n1 即将领导；n2 到 n7 是论文图 7 中的 (a) 到 (f)。每种颜色是一个任期。红线标出日志不同的地方。
+      en: A series of crashes has produced these logs. n1 is about to become leader; n2 to n7 are (a) to (f) in figure 7 of the paper. Each color is a term. A red line marks indexes at which the logs conflict.
+      zh: 多次崩溃产生了这些日志。n1 即将成为领导者；n2 到 n7 对应论文图 7 的 (a) 到 (f)。每种颜色代表一个任期。红线标出日志冲突的索引。
   - ask:
-      en: Some logs lack entries, some have too many, n7 has both faults. Whose log counts?
+      en: Some logs are missing entries, some have extra entries, and n7 has both problems. Which log is authoritative?
       zh: 有的日志缺少条目，有的多出条目，n7 两者都有。以谁的日志为准？
-    right: {en: "That of the leader", zh: 领导者的}
+    right: {en: The leader's log, zh: 领导者的}
     wrong:
-      - {en: The longest, zh: 最长的}
-      - {en: "For each place what most have", zh: 每个位置以多数为准}
+      - {en: The longest log, zh: 最长的}
+      - {en: The most common entry at each index, zh: 每个索引以最常见的条目为准}
     because:
-      en: Committed entries are on a majority, and a leader needs votes from a majority, so its log has them all. What others have beyond it was never committed.
+      en: Committed entries are stored on a majority, and a leader needs votes from a majority, so its log contains all of them. Entries that it lacks were never committed.
       zh: 已提交的条目在一个多数派上，而领导者需要多数派的选票，所以它的日志包含所有已提交的条目。别人多出来的部分从未提交过。
     do: |
       campaign 1
       deliver 1->4
       deliver 1->5
     say:
-      en: n1 asks for votes in term 8. A member votes only for a log that is at least as new as its own. The one whose last entry has the larger term is newer; if the terms are equal, the longer one. So n4 and n5 refuse. For all they know, their last entries might be committed.
-      zh: n1 在任期 8 请求投票。成员只投给日志至少和自己一样新的候选者。最后一个条目任期较大的日志较新；任期相同时，较长的较新。所以 n4 和 n5 拒绝。就它们所知，自己最后的条目可能已经提交。
+      en: n1 sends RequestVote for term 8. A member votes only for a candidate whose log is at least as up-to-date as its own, comparing lastLogTerm first and lastLogIndex second. n4 and n5 reject the request, because their last entries might be committed.
+      zh: n1 发送任期 8 的 RequestVote。成员只投给日志至少和自己一样新的候选人：先比较 lastLogTerm，再比较 lastLogIndex。n4 和 n5 拒绝，因为它们最后的条目可能已经提交。
   - do: |
       quietly deliver 1->2
       quietly deliver 1->3
@@ -45,51 +45,51 @@ scenes:
       quietly deliver 3->1
       quietly deliver 6->1
     say:
-      en: The other four votes suffice. n1 leads and appends an entry of its own term, entry 11.
+      en: The other four votes are enough. n1 becomes leader and appends entry 11 in its own term.
       zh: 另外四票就够了。n1 成为领导者，并追加一个自己任期的条目，即条目 11。
     expect: "1: leader term=8 last=11"
-  - chapter: {en: Step back until it fits, zh: 退回到吻合之处}
+  - chapter: {en: The consistency check, zh: 一致性检查}
     do: |
       quietly deliver 7->1
       deliver 1->7
       deliver 7->1
     say:
-      en: '"After entry 10 of term 6 comes entry 11." n7 has no such entry 10. It refuses, and adds that nothing it has there is newer than term 3.'
-      zh: “任期 6 的条目 10 之后是条目 11。”n7 没有这样的条目 10。它拒绝，并补充说自己那里没有比任期 3 更新的内容。
+      en: The leader sends entry 11 with prevLogIndex=10 and prevLogTerm=6. Entry 10 of n7 has a different term, so n7 rejects the request and hints that its log has no term higher than 3.
+      zh: 领导者发送条目 11，其中 prevLogIndex=10、prevLogTerm=6。n7 的条目 10 任期不同，所以它拒绝，并提示自己的日志中没有高于 3 的任期。
   - do: deliver 1->7
     say:
-      en: So the leader goes back at once to entry 3, the last place where both can agree. n7 keeps 1 to 3, throws away everything behind them, and takes the leader's entries.
-      zh: 于是领导者一下子退回到条目 3，双方可能一致的最后位置。n7 保留 1 到 3，丢掉后面的一切，接收领导者的条目。
+      en: The hint lets the leader skip back to index 3, the last index at which the logs can match. n7 keeps entries 1 to 3, truncates the rest, and appends the leader's entries.
+      zh: 根据提示，领导者直接回退到索引 3，即日志可能一致的最后位置。n7 保留条目 1 到 3，截断其余部分，并追加领导者的条目。
     expect: "7: last=11"
   - ask:
-      en: n7 has just thrown away eight entries. May it do that?
-      zh: n7 刚刚丢掉了八个条目。可以这样做吗？
+      en: n7 has just discarded eight entries. Is that safe?
+      zh: n7 刚刚丢弃了八个条目。这样安全吗？
     right:
       en: Yes, none of them was committed
-      zh: 可以，它们都没有提交过
+      zh: 安全，它们都没有提交
     wrong:
-      - en: No, clients may have been told that they are done
-        zh: 不可以，客户端可能已经被告知完成
-      - en: Only after asking the others
+      - en: No, they may have been acknowledged to clients
+        zh: 不安全，它们可能已向客户端确认
+      - en: Only after it asks the other members
         zh: 只有问过其他成员之后才行
     because:
-      en: Had one been committed, a majority would hold it, and the leader, which needed a majority's votes, too.
+      en: A committed entry would be stored on a majority. The leader won the votes of a majority, so it would have the entry too.
       zh: 如果其中有一个提交过，就会有一个多数派持有它，而需要多数派选票的领导者也会有。
     do: |
       quietly settle
       quietly tick 1
       quietly settle
     say:
-      en: The same happens with everybody else. Where the logs agree at one entry, they agree in everything before it. So seven logs become one.
-      zh: 其他成员也是如此。日志只要在一个条目上一致，之前的一切也都一致。于是七份日志变成一份。
+      en: The leader repairs the other followers in the same way. If two logs have an entry with the same index and term, they are identical up to that entry (Log Matching). All seven logs converge.
+      zh: 领导者以同样的方式修复其他跟随者。如果两份日志有索引和任期都相同的条目，那么它们到该条目为止完全相同（日志匹配）。七份日志最终一致。
     expect: |
       5: last=11 commit=11
       7: last=11 commit=11
 exercises:
-  - en: In the first picture, let n3's clock run out instead. How many votes does it get, and why?
-    zh: 在第一幅图中，改让 n3 的时钟走完。它能得到几票？为什么？
-  - en: Which of the seven could win an election at all? (Question 1 of the paper's figure.)
-    zh: 七个成员中哪些有可能赢得选举？（论文该图的问题。）
+  - en: At the first step, let the election timeout of n3 expire instead. How many votes does it get, and why?
+    zh: 在第一步改为让 n3 选举超时。它能得到几票？为什么？
+  - en: Which of the seven members in the figure could win an election?
+    zh: 图中七个成员里哪些可能赢得选举？
 notes:
-  en: Draw the seven logs on the board before you start, and let people mark what may be committed. Only the first nine entries of n1 can be.
+  en: Draw the seven logs on the board first, and have students mark the entries that may be committed. Only the first nine entries of n1 qualify.
   zh: 开始之前在黑板上画出七份日志，让大家标出哪些可能已提交。只有 n1 的前九个条目有可能。

@@ -1,12 +1,12 @@
 title:
-  en: On a majority, and lost all the same
-  zh: 在多数派上，却仍然丢失
+  en: Committing entries from previous terms
+  zh: 提交之前任期的日志条目
 about:
-  en: Figure 8 of the paper. Why a leader does not commit entries of older terms by counting copies.
-  zh: 论文的图 8。为什么领导者不靠数副本来提交旧任期的条目。
+  en: Figure 8 of the paper. A leader never commits an entry from a previous term by counting replicas.
+  zh: 论文的图 8。领导者从不通过统计副本数来提交之前任期的日志条目。
 source: Raft 5.4.2, figure 8
 scenes:
-  - chapter: {en: (a) Half copied, zh: (a) 只复制了一半}
+  - chapter: {en: (a) Partly replicated, zh: (a) 部分复制}
     quiet: true
     do: &a |
       cluster 1 2 3 4 5 pre_vote=no check_quorum=no max_append_entries=1
@@ -18,8 +18,8 @@ scenes:
       propose 1 old
       settle
     say:
-      en: Five members, in the five pictures of the paper's figure 8. (a) n1 leads term 1. Its entry "old" has reached n2, and nobody else. Two of five are no majority, so whether it survives depends on who leads next.
-      zh: 五个成员，论文图 8 的五幅图。(a) n1 领导任期 1。它的条目“old”到达了 n2，别人都没有。五个中的两个不是多数派：它能否保留，取决于下一个领导者是谁。
+      en: These five members follow figure 8 of the paper. (a) n1 is the leader in term 1 and has replicated the entry "old" only to n2. Two of five are not a majority, so the next leader determines whether the entry survives.
+      zh: 这五个成员重现论文的图 8。(a) n1 是任期 1 的领导者，只把条目“old”复制给了 n2。五个中的两个不是多数派，该条目能否保留取决于下一个领导者。
     expect: |
       1: leader last=2
       2: last=2
@@ -41,8 +41,8 @@ scenes:
       settle
       crash 5
     say:
-      en: (b) n1 breaks. n5 is elected with the votes of n3, n4 and its own, writes an entry of term 2 into its own log alone, and breaks as well.
-      zh: (b) n1 坏了。n5 凭 n3、n4 和自己的选票当选，只在自己的日志里写下任期 2 的一个条目，然后也坏了。
+      en: (b) n1 crashes. n5 wins term 2 with votes from n3, n4 and itself. It appends an entry to its own log and crashes before replicating it.
+      zh: (b) n1 崩溃。n5 凭 n3、n4 和自己的选票赢得任期 2。它在自己的日志中追加一个条目，还未复制就崩溃了。
   - chapter: {en: (c) On a majority, zh: (c) 在多数派上}
     quiet: true
     do: &c |
@@ -61,8 +61,8 @@ scenes:
       deliver 3->1
       deliver 1->3
     say:
-      en: (c) n1 is back and leads term 3. It goes on copying "old", which now is on n1, n2 and n3, three of five.
-      zh: (c) n1 回来了，领导任期 3。它继续复制“old”，现在 n1、n2、n3 都有它，五个中的三个。
+      en: (c) n1 restarts and wins term 3. It continues to replicate "old", which is now on n1, n2 and n3, three of five members.
+      zh: (c) n1 重启并赢得任期 3。它继续复制“old”，现在五个成员中的 n1、n2、n3 都有该条目。
     expect: |
       1: leader term=3
       2: last=2
@@ -71,20 +71,20 @@ scenes:
       en: '"old" is on a majority. Is it committed?'
       zh: “old”已经在多数派上。它提交了吗？
     right:
-      en: No, it is of term 1, and the leader is of term 3
+      en: No, it is from term 1, and the leader is in term 3
       zh: 没有，它属于任期 1，而领导者在任期 3
     wrong:
-      - en: Yes, three of five hold it
+      - en: Yes, three of five members store it
         zh: 提交了，五个中有三个持有它
-      - en: Yes, since its leader is back
+      - en: Yes, because its leader is back
         zh: 提交了，因为它的领导者回来了
     because:
-      en: Until now a majority was enough. Watch what can still happen to this one.
-      zh: 到现在为止，多数就足够了。看看这个条目还会遇到什么。
+      en: So far a majority has been enough. The next steps show how this entry can still be overwritten.
+      zh: 到目前为止，多数派就足够了。接下来会看到这个条目仍可能被覆盖。
     do: deliver 3->1
     say:
-      en: The leader hears that n3 has it, too. It does not commit, for "old" is not of its own term. The frames stay dashed.
-      zh: 领导者得知 n3 也有了。它没有提交，因为“old”不属于自己的任期。边框仍是虚线。
+      en: n3 acknowledges the entry. The leader does not commit it, because "old" is not from its current term. The borders stay dashed.
+      zh: n3 确认了该条目。领导者没有提交，因为“old”不属于当前任期。边框仍是虚线。
     expect: "1: commit=1"
   - chapter: {en: (d) Overwritten, zh: (d) 被覆盖}
     quiet: true
@@ -99,19 +99,19 @@ scenes:
       tick 5
       settle
     say:
-      en: (d) n1 breaks again, and n5 returns. Its last entry is of term 2, newer than "old" of term 1, so n2, n3 and n4 vote for it. It makes their logs like its own. "old" was on a majority, and is gone. No harm is done, because nobody was told that it was committed.
-      zh: (d) n1 又坏了，n5 回来。它最后的条目属于任期 2，比任期 1 的“old”更新，所以 n2、n3、n4 投给它。它让他们的日志变得和自己一样。“old”曾在多数派上，现在没了。没有造成损害，因为没有人被告知它已提交。
+      en: (d) n1 crashes again, and n5 restarts. Its last entry is from term 2, so its log is more up-to-date than one that ends with "old" from term 1. n2, n3 and n4 elect it, and it overwrites "old" although a majority stored it. This is safe because the entry was never committed.
+      zh: (d) n1 再次崩溃，n5 重启。它最后的条目属于任期 2，比以任期 1 的“old”结尾的日志更新。n2、n3、n4 选它为领导者，它覆盖了曾在多数派上的“old”。这是安全的，因为该条目从未提交。
     expect: |
       5: leader
       2: last=3
-  - chapter: {en: (e) The right way, zh: (e) 正确的方式}
+  - chapter: {en: (e) Committed, zh: (e) 已提交}
     quiet: true
     do: [*a, *b, *c, settle]
     say:
-      en: (e) Once more from (c), with better luck. n1 also brings its new entry of term 3 to a majority. That one it may count, and with it everything before it is committed. n5 can no longer win, since a majority now ends with term 3.
-      zh: (e) 再从 (c) 开始，这次运气好一些。n1 还把自己任期 3 的新条目送到了多数派。这个条目可以计数，随之前面的一切也都提交。n5 不可能再赢，因为多数派的日志现在以任期 3 结尾。
+      en: (e) Back at (c), n1 also replicates its entry from term 3 to a majority. It commits that entry by counting replicas, which commits all earlier entries too. n5 can no longer win, because the logs of a majority end in term 3.
+      zh: (e) 回到 (c)，这次 n1 把任期 3 的条目也复制到多数派。它通过统计副本数提交该条目，之前的条目也随之提交。n5 不可能再当选，因为多数派的日志以任期 3 结尾。
     expect: "1: leader commit=3"
-  - chapter: {en: The rule switched off, zh: 关掉这条规则}
+  - chapter: {en: Without the rule, zh: 禁用规则}
     quiet: true
     do:
       - *a
@@ -126,20 +126,20 @@ scenes:
         deliver 1->4
         deliver 4->1
     say:
-      en: A sixth picture, which the paper only describes. The rule is off. As in (c) the leader copies "old", this time to n4 as well. Three members, itself included, have confirmed to the leader that they hold it, so it commits the entry. The client is told "done".
-      zh: 第六幅图，论文只用文字描述过。规则被关掉了。像 (c) 中那样，领导者复制“old”，这次也给了 n4。包括领导者自己在内，已有三个成员确认持有它，于是它提交了这个条目。客户端得到“完成”。
+      en: Now the rule is disabled, a case that the paper only describes. As in (c), the leader replicates "old", this time also to n4. Three members, including the leader, have acknowledged it, so the leader commits it and responds to the client.
+      zh: 现在禁用这条规则，论文只用文字描述了这种情况。和 (c) 一样，领导者复制“old”，这次也复制给 n4。包括领导者在内已有三个成员确认，于是领导者提交并响应客户端。
     expect: "1: leader commit=2"
   - quiet: true
     do: *d
     say:
-      en: Then the same happens as in (d). n5 is elected and overwrites "old", which is committed. The client was promised something, and it is lost.
-      zh: 然后发生与 (d) 相同的事。n5 当选并覆盖了已经提交的“old”。对客户端的承诺被打破了。
+      en: As in (d), n5 is elected and overwrites "old". This time the entry was committed, so an acknowledged write is lost.
+      zh: 和 (d) 一样，n5 当选并覆盖“old”。这次该条目已经提交，因此一次已确认的写入丢失了。
     expect: "broken: completeness:"
 exercises:
-  - en: In (d), why does n4 vote for n5, and why does n2, whose log is as long?
+  - en: In (d), why does n4 vote for n5? Why does n2, whose log is equally long?
     zh: 在 (d) 中，n4 为什么投给 n5？日志一样长的 n2 又为什么投给它？
-  - en: A new leader appends an empty entry at once. What for? Use this lesson to explain it.
-    zh: 新领导者会立刻追加一个空条目。为什么？用这一课来解释。
+  - en: A new leader immediately appends a no-op entry. Use this lesson to explain why.
+    zh: 新领导者会立即追加一个空操作条目。请用本课内容解释原因。
 notes:
-  en: The hardest picture of the paper. Put the paper's figure beside it, and stop at (c) until everybody has an opinion.
+  en: This is the hardest figure in the paper. Show the original next to it, and pause at (c) until every student has an answer.
   zh: 论文中最难的一幅图。把论文的图放在旁边，在 (c) 停下来，直到每个人都有自己的看法。

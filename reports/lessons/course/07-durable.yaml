@@ -1,12 +1,12 @@
 title:
-  en: What must survive a crash
-  zh: 什么必须在崩溃后保留
+  en: Persistent state
+  zh: 持久化状态
 about:
-  en: A member that forgets its vote can elect two leaders in one term.
-  zh: 忘记自己投过票的成员，会在一个任期里选出两个领导者。
+  en: A member that forgets its vote in a crash can elect two leaders in one term.
+  zh: 成员如果在崩溃后忘记自己的投票，就可能在一个任期选出两个领导者。
 source: Raft 5.1, figure 2; thesis 10.2
 scenes:
-  - chapter: {en: Write first then speak, zh: 先写后说}
+  - chapter: {en: "Persist, then respond", zh: 先持久化再响应}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       disk hold 2
@@ -14,40 +14,40 @@ scenes:
       quietly drop 1->3
       deliver 1->2
     say:
-      en: n1 asks for votes. n2 agrees, but its disk is slow today. The vote does not leave before it is written.
-      zh: n1 请求投票。n2 同意，但它今天的磁盘很慢。选票在写入之前不会发出。
+      en: n1 sends RequestVote. n2 grants its vote, but its disk is slow. It does not respond until the vote is persisted.
+      zh: n1 发送 RequestVote。n2 同意投票，但它的磁盘很慢。选票持久化之前它不会响应。
   - ask:
-      en: Why does n2 not answer at once and write later?
-      zh: n2 为什么不先回答、稍后再写？
+      en: Why does n2 not respond immediately and persist the vote later?
+      zh: n2 为什么不立即响应、稍后再持久化？
     right:
-      en: If it broke in between, it would not remember its vote
-      zh: 如果它在这之间坏了，就不会记得自己的投票
+      en: If it crashed in between, it would forget its vote
+      zh: 如果在两者之间崩溃，它会忘记自己的投票
     wrong:
       - en: Disks are faster than networks
         zh: 磁盘比网络快
       - en: n1 would have to wait longer
         zh: n1 会等得更久
     because:
-      en: What a member has promised to others must be on its disk before they hear of it. For Raft that is the term, the vote, and the log.
-      zh: 成员对别人承诺过的东西，必须在别人听到之前就写到磁盘上。对 Raft 来说，就是任期、选票和日志。
+      en: A member must persist its state before it sends a response that depends on it. In Raft, that state is currentTerm, votedFor and the log.
+      zh: 成员必须先持久化状态，再发送依赖该状态的响应。在 Raft 中，这些状态是 currentTerm、votedFor 和日志。
     do: |
       crash 2
       restart 2
     say:
-      en: n2 breaks before the disk is done. The vote is forgotten, and nobody has ever seen it. That is all right.
-      zh: n2 在磁盘完成之前坏了。选票被忘记了，也没有人见过它。这没有问题。
+      en: n2 crashes before the write completes and loses the vote. This is safe, because the vote was never sent.
+      zh: n2 在写入完成前崩溃，选票丢失。这是安全的，因为选票从未发出。
     expect: "2: vote=0"
   - do: |
       campaign 3
       deliver 3->2
       deliver 2->3
     say:
-      en: n3 stands in the same term, and n2 votes for it. One vote in a term, one leader.
-      zh: n3 在同一个任期竞选，n2 投给它。一个任期一票，一个领导者。
+      en: n3 becomes a candidate in the same term, and n2 votes for it. n2 has sent only one vote, and the term has one leader.
+      zh: n3 在同一任期成为候选人，n2 投票给它。n2 只发出过一票，该任期只有一个领导者。
     expect: |
       3: leader term=1
       1: candidate term=1
-  - chapter: {en: Speak first, zh: 先说后写}
+  - chapter: {en: Respond first, zh: 先响应}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly without votes on disk before they are given
@@ -57,8 +57,8 @@ scenes:
       deliver 1->2
       deliver 2->1
     say:
-      en: The same again without the rule. n2 answers first and writes later. n1 has two votes, and leads term 1.
-      zh: 再来一次，但没有这条规则。n2 先回答，后写入。n1 有两票，领导任期 1。
+      en: Now the rule is disabled, and n2 responds before it persists the vote. n1 has two votes and becomes leader in term 1.
+      zh: 现在禁用这条规则，n2 在持久化选票之前就响应。n1 得到两票，成为任期 1 的领导者。
     expect: "1: leader term=1"
   - do: |
       crash 2
@@ -67,17 +67,17 @@ scenes:
       deliver 3->2
       deliver 2->3
     say:
-      en: n2 breaks before the disk is done, and starts again with a clean conscience. n3 asks, and n2 votes once more. Now term 1 has two leaders.
-      zh: n2 在磁盘完成之前坏了，重新启动时问心无愧。n3 请求投票，n2 又投了一次。现在任期 1 有两个领导者。
+      en: n2 crashes before the write completes and restarts without a record of its vote. It then grants a second vote to n3. Term 1 now has two leaders.
+      zh: n2 在写入完成前崩溃，重启后没有投票记录，于是又投票给 n3。现在任期 1 有两个领导者。
     expect: |
       1: leader term=1
       3: leader term=1
       broken: election safety: both lead
 exercises:
-  - en: Which of these may a member forget without harm? Its commit index, its role, whom it follows.
-    zh: 下面哪些可以忘记而无害？提交索引、角色、跟随谁。
-  - en: Start n2 with an empty disk instead. Why is that worse than a crash?
+  - en: Can a member safely forget its commitIndex? Its role? The current leader?
+    zh: 成员可以安全地忘记 commitIndex 吗？角色呢？当前的领导者呢？
+  - en: Restart n2 with an empty disk instead. Why is that worse than a crash?
     zh: 改让 n2 以空磁盘启动。为什么这比崩溃更糟？
 notes:
-  en: Many real bugs are this one, in other clothes. The operating system says "written" and means "soon".
-  zh: 许多真实的错误都是它的变体：操作系统说“已写入”，意思却是“马上就写”。
+  en: Many real bugs are variants of this one. A successful write() does not mean that the data is durable; that takes fsync.
+  zh: 许多真实缺陷都是它的变体。write() 成功并不表示数据已持久化，还需要 fsync。

@@ -1,12 +1,12 @@
 title:
-  en: A leader that is none any more
-  zh: 已经不是领导者的领导者
+  en: Stale reads and ReadIndex
+  zh: 过期读与 ReadIndex
 about:
-  en: Reading needs no new entry, but it does need to know that one still leads.
-  zh: 读取不需要新条目，但需要知道自己仍在领导。
+  en: A read needs no log entry, but the leader must confirm that it is still the leader.
+  zh: 读请求不需要日志条目，但领导者必须确认自己仍是领导者。
 source: Raft 8; thesis 6.4
 scenes:
-  - chapter: {en: Two who think they lead, zh: 两个都以为自己在领导}
+  - chapter: {en: A stale leader, zh: 过期的领导者}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly campaign 1
@@ -15,53 +15,53 @@ scenes:
       quietly settle
       cut 1 | 2 3
     say:
-      en: n1 leads, and x is 1. Then n1 is cut off from the others, and does not notice.
-      zh: n1 领导，x 是 1。然后 n1 与其他成员断开，自己却没有察觉。
+      en: n1 is the leader, and x is 1. Then a partition isolates n1, which does not notice.
+      zh: n1 是领导者，x 为 1。随后网络分区隔离了 n1，而它没有察觉。
   - do: |
       quietly campaign 2
       quietly settle
       quietly propose 2 x=2
       quietly settle
     say:
-      en: The others elect n2, which writes x=2 and commits it. n1 still takes itself for the leader of term 1.
+      en: The others elect n2, which commits x=2. n1 still considers itself the leader in term 1.
       zh: 其他成员选出 n2，它写入并提交了 x=2。n1 仍然以为自己是任期 1 的领导者。
     expect: |
       1: leader term=1
       2: leader term=2 commit=4
   - ask:
-      en: A client asks n1 for x. What should n1 answer?
-      zh: 一个客户端向 n1 询问 x。n1 应该回答什么？
+      en: A client reads x from n1. What should n1 return?
+      zh: 客户端从 n1 读取 x。n1 应该返回什么？
     right:
-      en: Nothing, before a majority has confirmed that it leads
-      zh: 在多数派确认它仍在领导之前，什么也不回答
+      en: Nothing until a majority confirms its leadership
+      zh: 在多数派确认其领导权之前不返回结果
     wrong:
-      - en: 1, it is the leader after all
+      - en: 1, because it is the leader
         zh: 1，毕竟它是领导者
       - en: 2
         zh: "2"
     because:
-      en: n1 cannot know of x=2. It can only find out that it does not know enough.
-      zh: n1 不可能知道 x=2。它只能发现自己知道得不够。
+      en: n1 cannot know about x=2. It can only detect that its state may be stale.
+      zh: n1 不可能知道 x=2，它只能发现自己的状态可能已过期。
     do: |
       read 1 1
       quietly settle
     say:
-      en: n1 notes how far it has committed and asks the others for a sign of life. Nobody answers, so the client gets no answer either. Better silent than wrong.
-      zh: n1 记下自己提交到哪里，并请其他成员回应。没有人回答，所以客户端也得不到回答。宁可沉默，也不出错。
+      en: With ReadIndex, n1 records its commitIndex and sends heartbeats to confirm its leadership. No follower responds, so the read blocks instead of returning stale data.
+      zh: 按照 ReadIndex，n1 记录自己的 commitIndex，并发送心跳确认领导权。没有跟随者响应，所以读请求被阻塞，而不会返回过期数据。
     expect: "1: commit=2"
-  - chapter: {en: Without asking, zh: 不去询问}
+  - chapter: {en: Without ReadIndex, zh: 不使用 ReadIndex}
     do: |
       quietly without a leader asks a majority before it reads
       read 1 2
     say:
-      en: The rule is off, and n1 answers at once, "x is 1". But x=2 was committed before the client asked. Somebody who has just written x=2 would not trust their eyes.
-      zh: 规则关掉了，n1 立刻回答“x 是 1”。但在客户端提问之前 x=2 就已提交。刚刚写入 x=2 的人会不敢相信自己的眼睛。
+      en: With the rule disabled, n1 immediately returns x=1. But x=2 was committed before the read started, so this stale read violates linearizability.
+      zh: 禁用规则后，n1 立即返回 x=1。但 x=2 在读请求开始之前就已提交，这次过期读违反了线性一致性。
     expect: "broken: read linearizability: node"
 exercises:
-  - en: Ask n3 for x in the third picture. Whom does it ask?
-    zh: 在第三幅图中向 n3 询问 x。它会问谁？
-  - en: Why must a new leader first commit an entry of its own term before it may answer reads?
-    zh: 为什么新领导者必须先提交一个自己任期的条目，才能回答读取？
+  - en: At the third step, read x from n3. Which member does it contact?
+    zh: 在第三步从 n3 读取 x。它会联系哪个成员？
+  - en: Why must a new leader commit an entry from its own term before it serves reads?
+    zh: 为什么新领导者必须先提交一个本任期的条目，才能处理读请求？
 notes:
-  en: The word for this is linearizable. Every answer is as if all requests had happened one after the other, in an order that agrees with the clock on the wall.
-  zh: 这叫做线性一致。每个回答都好像所有请求一个接一个地发生，而且顺序与墙上的钟一致。
+  en: This guarantee is called linearizability. Operations appear to execute one at a time, in an order consistent with real time.
+  zh: 这种保证称为线性一致性：所有操作看起来逐个执行，且顺序与真实时间一致。

@@ -1,9 +1,9 @@
 title:
-  en: Forgetting the beginning
-  zh: 忘记开头
+  en: Log compaction
+  zh: 日志压缩
 about:
-  en: A log cannot grow for ever. A snapshot takes the place of its beginning, also for those who still need it.
-  zh: 日志不能永远增长。快照代替它的开头，对仍然需要它的成员也是如此。
+  en: A snapshot replaces a prefix of the log. Followers that still need those entries receive the snapshot.
+  zh: 快照取代日志的前缀。仍需要这些条目的跟随者会收到快照。
 source: Raft 7
 scenes:
   - chapter: {en: The log grows, zh: 日志在增长}
@@ -15,16 +15,16 @@ scenes:
       quietly propose 1 x=1 x=2 x=3
       quietly settle
     say:
-      en: x is written three times. Whoever reads the log from its beginning ends with x=3, and so does whoever is just told "x is 3". n3 is cut off and has none of it.
-      zh: x 被写了三次。从头读日志的人最后得到 x=3，直接被告知“x 是 3”的人也一样。n3 被断开，什么都没有。
+      en: x is written three times. Replaying the log gives x=3, so storing that final state is equivalent. n3 is isolated and has none of these entries.
+      zh: x 被写入三次。重放日志得到 x=3，因此直接保存最终状态是等价的。n3 被隔离，没有这些条目。
     expect: "1: commit=4"
   - do: compact 1
     say:
-      en: So n1 writes down what the log amounts to, a snapshot, and lets go of the entries that it stands for.
-      zh: 于是 n1 把日志的结果写下来，即快照，并丢弃它所代表的条目。
+      en: n1 saves its state as a snapshot and discards the log entries that the snapshot covers.
+      zh: n1 把状态保存为快照，并丢弃快照覆盖的日志条目。
   - ask:
-      en: n3 comes back and lacks entries 2 to 4, which n1 no longer has. What now?
-      zh: n3 回来了，缺少条目 2 到 4，而 n1 已经没有它们了。怎么办？
+      en: n3 reconnects and needs entries 2 to 4, which n1 has discarded. What happens?
+      zh: n3 重新连接，需要条目 2 到 4，而 n1 已经丢弃了它们。会发生什么？
     right:
       en: n1 sends its snapshot
       zh: n1 发送它的快照
@@ -34,28 +34,28 @@ scenes:
       - en: n1 restores the entries from the snapshot
         zh: n1 从快照中恢复条目
     because:
-      en: From the snapshot the single steps cannot be told any more, and nobody needs them.
-      zh: 从快照中已经看不出每一步，而且也没有人需要它们。
+      en: The individual entries cannot be recovered from a snapshot, and n3 does not need them.
+      zh: 无法从快照恢复出各个日志条目，n3 也不需要它们。
     do: |
       heal
       quietly tick 1
       quietly tick 1
       settle
     say:
-      en: The snapshot takes the place of n3's whole log. It knows up to which entry and term it reaches, so that the next entry fits behind it.
-      zh: 快照取代了 n3 的整个日志。它知道自己到哪个条目和任期为止，所以下一个条目能接在后面。
+      en: InstallSnapshot replaces the entire log of n3. The snapshot includes its last index and term, so the next AppendEntries passes the consistency check.
+      zh: InstallSnapshot 取代了 n3 的整个日志。快照包含最后的索引和任期，因此下一条 AppendEntries 能通过一致性检查。
     expect: "3: last=4 commit=4"
   - do: |
       quietly report 1->3 ok
       propose 1 x=4
       settle
     say:
-      en: From here on everything is as ever. n2 has not made a snapshot yet; each member does so when it likes.
-      zh: 从这里开始一切照旧。n2 还没有制作快照；每个成员自己决定何时制作。
+      en: Normal replication resumes. n2 has no snapshot yet, because each member compacts its log independently.
+      zh: 正常的日志复制恢复。n2 还没有快照，因为每个成员独立压缩自己的日志。
     expect: "3: commit=5"
 exercises:
-  - en: May a member make a snapshot of entries that are not committed? Why not?
-    zh: 成员可以为未提交的条目制作快照吗？为什么不可以？
+  - en: Why must a snapshot not include uncommitted entries?
+    zh: 为什么快照不能包含未提交的日志条目？
 notes:
-  en: The same thing is called a backup when it leaves the machine.
-  zh: 同样的东西离开机器时就叫备份。
+  en: A snapshot that is copied to another host serves as a backup.
+  zh: 复制到其他主机的快照就是备份。

@@ -1,9 +1,9 @@
 title:
-  en: Changing who counts
-  zh: 改变谁有投票权
+  en: Membership changes
+  zh: 成员变更
 about:
-  en: Members come and go while the cluster works, one at a time or several by a joint change.
-  zh: 集群工作时成员可以进出，一次一个，或者通过联合变更一次几个。
+  en: A running cluster changes one member at a time, or several with joint consensus.
+  zh: 运行中的集群可以一次变更一个成员，或通过联合共识一次变更多个。
 source: Raft 6; thesis 4
 scenes:
   - chapter: {en: One at a time, zh: 一次一个}
@@ -13,30 +13,30 @@ scenes:
       quietly settle
       join 4
     say:
-      en: n4 is to join. It has started, but nobody counts with it yet.
-      zh: n4 要加入。它已经启动，但还没有人把它算在内。
+      en: n4 is about to join. It is running but is not part of the configuration yet.
+      zh: n4 即将加入。它已经启动，但还不在配置中。
   - ask:
-      en: Who could simply tell each member the new list, one after the other?
-      zh: 能不能干脆把新名单逐个告诉每个成员？
+      en: Could we simply send the new configuration to each member in turn?
+      zh: 能否直接把新配置逐个发给每个成员？
     right:
-      en: Nobody should. For a while some would count to two of three, and others to three of four
-      zh: 不应该。有一段时间，一些成员按三个中的两个计数，另一些按四个中的三个计数
+      en: No. For a while, some members would require two of three votes and others three of four
+      zh: 不能。有一段时间，一些成员要求三票中的两票，另一些要求四票中的三票
     wrong:
-      - en: The leader, it is fast enough
-        zh: 领导者可以，它足够快
-      - en: Any member
+      - en: Yes, if the leader sends it quickly
+        zh: 能，只要领导者发得够快
+      - en: Yes, any member can send it
         zh: 任何成员都可以
     because:
-      en: Members that count differently can form majorities that do not meet. So the change itself is an entry of the log, and counts from when it is applied.
-      zh: 计数方式不同的成员可能形成没有交集的多数派。所以变更本身就是日志中的一个条目，从应用时起生效。
+      en: Members with different configurations can form disjoint majorities. A configuration change is therefore a log entry, and it takes effect when it is applied.
+      zh: 配置不同的成员可能形成不相交的多数派。因此配置变更本身是一个日志条目，在应用时生效。
     do: |
       change 1 ~4
       quietly settle
       quietly tick 1
       quietly settle
     say:
-      en: First n4 becomes a learner. It gets everything, and has no vote. So it cannot hold anybody up while it is still behind.
-      zh: n4 先成为学习者。它得到一切，但没有投票权。这样它还落后时就不会拖累别人。
+      en: n4 first joins as a learner. It receives the log but does not vote, so it cannot delay commits while it catches up.
+      zh: n4 先作为学习者加入。它接收日志但不投票，因此追赶期间不会拖慢提交。
     expect: "4: commit=3"
   - do: |
       change 1 +4
@@ -44,10 +44,10 @@ scenes:
       quietly tick 1
       quietly settle
     say:
-      en: It has caught up, and now it gets its vote. Three and four members may differ by one, since two of three and three of four always meet.
-      zh: 它追上了，现在得到投票权。三个和四个成员只差一个没有关系，因为三个中的两个和四个中的三个总有交集。
+      en: n4 has caught up and is promoted to voter. Adding one voter is safe, because two of three and three of four always overlap.
+      zh: n4 已追上进度，被提升为投票成员。增加一个投票成员是安全的，因为三个中的两个与四个中的三个必有交集。
     expect: "4: commit=4"
-  - chapter: {en: Several at once, zh: 一次几个}
+  - chapter: {en: Joint consensus, zh: 联合共识}
     do: |
       join 5 6
       quietly change 1 ~5 ~6
@@ -58,7 +58,7 @@ scenes:
       quietly settle
       change 1 +5 +6 -2 -3
     say:
-      en: Now n5 and n6 are to take the places of n2 and n3, all at once. Here old and new majorities might not meet.
+      en: Now n5 and n6 replace n2 and n3 in a single change. The old and new majorities might not overlap.
       zh: 现在 n5 和 n6 要同时取代 n2 和 n3。这时新旧多数派可能没有交集。
   - do: |
       quietly deliver 1->2
@@ -67,19 +67,19 @@ scenes:
       quietly deliver 2->1
       quietly deliver 3->1
     say:
-      en: So there is a time in between, the joint configuration. Everything needs a majority of the old members and a majority of the new ones.
-      zh: 所以中间有一段过渡，即联合配置。一切都需要旧成员的多数和新成员的多数。
+      en: The cluster therefore passes through a joint configuration. Elections and commits need a majority of the old voters and a majority of the new voters.
+      zh: 因此集群先进入联合配置。选举和提交都需要旧配置的多数派和新配置的多数派。
   - do: |
       quietly settle
       quietly tick 1
       quietly settle
     say:
-      en: As soon as both have agreed, the leader ends it by a second entry. Only the new members count from then on.
-      zh: 一旦双方都同意，领导者就用第二个条目结束过渡。从此只有新成员计数。
+      en: When both majorities have accepted the change, the leader appends a second entry to leave the joint configuration. From then on, only the new voters count.
+      zh: 两个多数派都接受变更后，领导者追加第二个条目以离开联合配置。此后只有新配置的投票成员参与计数。
     expect: "1: leader"
 exercises:
-  - en: Remove the leader itself. Who leads afterwards, and when does it step down?
+  - en: Remove the leader itself. When does it step down, and which member succeeds it?
     zh: 移除领导者自己。之后谁领导？它什么时候退位？
 notes:
-  en: The rule for single changes was published with a mistake, found a year later. The last of the famous bugs is a relative of it.
-  zh: 单个变更的规则发表时有一个错误，一年后才被发现。
+  en: The algorithm for single-server changes was published with a bug that was found a year later. The last lesson shows a related bug.
+  zh: 单成员变更算法发表时有一个缺陷，一年后才被发现。最后一课演示一个相关的缺陷。

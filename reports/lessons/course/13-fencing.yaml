@@ -1,12 +1,12 @@
 title:
-  en: A lock whose holder sleeps
-  zh: 持有者睡着了的锁
+  en: Locks and fencing tokens
+  zh: 锁与防护令牌
 about:
-  en: A cluster can say who holds a lock. It cannot make the holder notice that the time is over.
-  zh: 集群能说出谁持有锁，却不能让持有者察觉时间已到。
+  en: A paused client may not notice that its lock has expired. Fencing tokens protect the resource.
+  zh: 暂停的客户端可能察觉不到锁已过期。防护令牌（fencing token）可以保护资源。
 source: Chubby 2.4; Kleppmann, How to do distributed locking, 2016
 scenes:
-  - chapter: {en: A lock is an entry, zh: 锁就是一个条目}
+  - chapter: {en: A lock is a log entry, zh: 锁是一个日志条目}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly campaign 1
@@ -14,7 +14,7 @@ scenes:
       propose 1 lock:Ann
       quietly settle
     say:
-      en: Ann and Bob want to write to the same file, somewhere outside. Ann asks the cluster for the lock. Her request is entry 2, committed, so the lock is hers. It comes with a lease that she has to renew.
+      en: Ann and Bob want to write the same file, which is stored outside the cluster. Ann requests the lock and acquires it when entry 2 commits. The lock has a lease that she must renew.
       zh: 安和鲍勃想写同一个文件，文件在集群之外。安向集群请求锁。她的请求是条目 2，已提交，所以锁归她。锁带有租约，她必须续约。
     expect: "1: commit=2"
   - do: |
@@ -23,49 +23,49 @@ scenes:
       propose 1 lock:Bob
       quietly settle
     say:
-      en: Ann's program stands still, perhaps to collect its garbage. The lease ends, the lock is free, and Bob gets it by entry 4. All members agree on that.
-      zh: 安的程序停顿了，也许在做垃圾回收。租约结束，锁被释放，鲍勃通过条目 4 得到它。所有成员都同意。
+      en: Ann's process pauses, perhaps for garbage collection. Her lease expires, and Bob acquires the lock with entry 4. All members agree on this.
+      zh: 安的进程暂停了，也许是因为垃圾回收。她的租约过期，鲍勃通过条目 4 获得锁。所有成员对此一致。
     expect: "1: commit=4"
   - ask:
-      en: Ann's program wakes up in the middle of its work. What does it believe?
-      zh: 安的程序在工作中途醒来。它相信什么？
+      en: Ann's process resumes in its critical section. What does it assume?
+      zh: 安的进程在临界区内恢复运行。它会怎么认为？
     right:
-      en: That it holds the lock, and it goes on writing
-      zh: 相信自己持有锁，并继续写
+      en: That it still holds the lock, so it keeps writing
+      zh: 认为自己仍持有锁，继续写入
     wrong:
-      - en: That the lock is gone, since the cluster has told everybody
-        zh: 相信锁没了，因为集群告诉了所有人
-      - en: Nothing, it was stopped when the lease ended
-        zh: 什么也不信，租约结束时它就被终止了
+      - en: That it lost the lock, because the cluster notified all clients
+        zh: 认为锁已丢失，因为集群通知了所有客户端
+      - en: Nothing, it was terminated when the lease expired
+        zh: 不会怎样，租约过期时它已被终止
     because:
-      en: Between "do I still hold it?" and the write there is always a gap, and it can be as long as a nap. No lock service can close it alone.
-      zh: 在“我还持有锁吗？”和写入之间总有空隙，它可以和一次小睡一样长。任何锁服务都无法独自弥合它。
+      en: A process can pause for any length of time between checking the lock and writing. No lock service can close this gap alone.
+      zh: 在检查锁和写入之间，进程可能暂停任意长的时间。任何锁服务都无法独自消除这个间隙。
     say:
-      en: Two programs now write to the same file, each in good faith. The cluster has made no mistake, and the file is ruined.
-      zh: 现在两个程序在写同一个文件，都问心无愧。集群没有犯错，文件却毁了。
-  - chapter: {en: Fencing, zh: 隔离令牌}
+      en: Two processes now write the file, and each assumes that it holds the lock. The cluster behaved correctly, but the file is corrupted.
+      zh: 现在两个进程都在写这个文件，且都认为自己持有锁。集群的行为是正确的，文件却损坏了。
+  - chapter: {en: Fencing tokens, zh: 防护令牌}
     say:
-      en: The way out is a number. The lock came to Ann with number 2, to Bob with number 4, the places of their entries in the log. Whoever writes to the file shows that number, and the file takes nothing from a smaller one than it has seen.
-      zh: 出路是一个数字。安得到锁时带着编号 2，鲍勃带着编号 4，就是他们的条目在日志中的位置。写文件的人出示这个编号，文件拒绝比它见过的更小的编号。
+      en: The solution is a fencing token. Ann gets token 2 and Bob token 4, the log indexes of their entries. Every write includes its token, and the storage rejects a token lower than the highest it has seen.
+      zh: 解决办法是防护令牌。安得到令牌 2，鲍勃得到令牌 4，即各自条目的日志索引。每次写入都携带令牌，存储会拒绝比已见过的最大值更小的令牌。
   - ask:
-      en: Bob has written with 4. Ann's late write comes with 2. What does the file do?
-      zh: 鲍勃已经用 4 写过。安迟到的写入带着 2。文件会怎么做？
-    right: {en: It refuses, zh: 拒绝}
+      en: Bob has written with token 4. Ann's delayed write arrives with token 2. What does the storage do?
+      zh: 鲍勃已用令牌 4 写入。安延迟的写入带着令牌 2 到达。存储会怎么做？
+    right: {en: It rejects the write, zh: 拒绝}
     wrong:
-      - {en: "It asks the cluster who is right", zh: 询问集群谁是对的}
-      - {en: "It takes it, Ann was first", zh: 接受，安先来}
+      - {en: It asks the cluster which client holds the lock, zh: 询问集群谁持有锁}
+      - {en: "It accepts the write, because Ann was first", zh: 接受，安先来}
     because:
-      en: It needs neither a clock nor the cluster, only the larger number.
-      zh: 它既不需要时钟，也不需要集群，只需要较大的编号。
+      en: The storage only compares tokens. It needs neither a clock nor the cluster.
+      zh: 存储只需比较令牌，既不需要时钟，也不需要集群。
     do: |
       propose 1 unlock:Bob
       quietly settle
     say:
-      en: Such a number must only ever grow. In etcd it is the revision at which the lock's key was made, and every lock of a client library can tell it.
-      zh: 这样的编号只能增长。在 etcd 中它是创建锁的键时的修订号，客户端库的每个锁都能告诉你。
+      en: Fencing tokens must increase monotonically. In etcd, the token is the create revision of the lock key, which client libraries expose.
+      zh: 防护令牌必须单调递增。在 etcd 中，令牌是锁键的创建修订号，客户端库都会提供它。
 exercises:
-  - en: Your database cannot compare numbers. Can a condition in its update do the same?
-    zh: 你的数据库不能比较编号。更新语句里的条件能做到同样的事吗？
+  - en: Your database has no support for fencing tokens. Can a conditional update do the same job?
+    zh: 你的数据库不支持防护令牌。条件更新能起到同样的作用吗？
 notes:
-  en: Ask who has used a lock in production, and what happens there during a pause of thirty seconds.
+  en: Ask which students have used a lock in production, and what a 30-second pause would do to their system.
   zh: 问问谁在生产中用过锁，以及停顿三十秒时会发生什么。

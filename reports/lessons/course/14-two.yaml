@@ -1,12 +1,12 @@
 title:
-  en: A cluster of two
+  en: Two-member clusters
   zh: 两个成员的集群
 about:
-  en: Twice as many machines that must not break, and what to do instead.
-  zh: 不能坏的机器多了一倍，以及应该怎么做。
+  en: Two members tolerate no failure and fail twice as often as one. Use three.
+  zh: 两个成员不能容忍任何故障，停机频率还是单个成员的两倍。应使用三个成员。
 source: etcd FAQ, What is failure tolerance
 scenes:
-  - chapter: {en: Two are all, zh: 两个就是全部}
+  - chapter: {en: No fault tolerance, zh: 无法容错}
     do: |
       cluster 1 2 pre_vote=no check_quorum=no
       quietly campaign 1
@@ -14,28 +14,28 @@ scenes:
       propose 1 x=1
       quietly settle
     say:
-      en: Two members, two copies. That sounds safer than one.
+      en: Two members store two copies, which sounds safer than one.
       zh: 两个成员，两份副本。听起来比一个安全。
     expect: "2: commit=2"
   - ask:
-      en: How many of two members are a majority?
+      en: What is a majority of two members?
       zh: 两个成员中多少个是多数？
     right: {en: Two, zh: 两个}
     wrong:
       - {en: One, zh: 一个}
       - {en: One and a half, zh: 一个半}
     because:
-      en: More than half of two is two. One is exactly half, and the other half might be just as sure of itself.
-      zh: 超过两个的一半就是两个。一个恰好是一半，而另一半可能同样自信。
+      en: A majority is more than half. One member is exactly half, and the other half could make a conflicting decision.
+      zh: 多数派必须超过一半。一个成员恰好是一半，而另一半可能做出冲突的决定。
     do: |
       crash 2
       propose 1 x=2
       quietly settle
     say:
-      en: So if either breaks, nothing can be written. A cluster of two stands still twice as often as a single machine. It does keep a copy of everything, though.
-      zh: 所以任何一个坏了，就什么都不能写入。两个成员的集群停顿的次数是单台机器的两倍。不过它确实保留了一切的副本。
+      en: If either member crashes, writes are unavailable. A two-member cluster is therefore down twice as often as a single member, although it does keep a second copy of the data.
+      zh: 任何一个成员崩溃都会导致无法写入。因此两成员集群的停机频率是单个成员的两倍，不过它确实多保存了一份数据。
     expect: "1: commit=2"
-  - chapter: {en: The way out, zh: 出路}
+  - chapter: {en: Add a third member, zh: 增加第三个成员}
     do: |
       restart 2
       quietly tick 1
@@ -51,19 +51,19 @@ scenes:
       quietly tick 1
       quietly settle
     say:
-      en: n2 is repaired, and a third member joins. It may be small, and stand somewhere else.
-      zh: n2 修好了，第三个成员加入。它可以很小，也可以放在别处。
+      en: n2 restarts, and a third member joins. It can run on a small host at another site.
+      zh: n2 重启，第三个成员加入。它可以运行在另一地点的小型主机上。
     expect: "3: leader=1"
   - do: |
       crash 2
       propose 1 x=3
       quietly settle
     say:
-      en: Now n2 may break as often as it likes. Two of three are a majority, and the work goes on.
-      zh: 现在 n2 想坏几次都行。三个中的两个就是多数，工作继续。
+      en: Now the cluster tolerates the failure of n2. Two of three are a majority, so writes still commit.
+      zh: 现在集群能容忍 n2 故障。三个中的两个是多数派，写入仍能提交。
 exercises:
-  - en: Two data centres, four members, two in each. What happens when the line between them is cut? Where would you put a fifth?
+  - en: Two data centers have two members each. What happens when the link between them fails? Where would you put a fifth member?
     zh: 两个数据中心，四个成员，各放两个。它们之间的线路断开时会怎样？第五个你会放在哪里？
 notes:
-  en: The commonest question of operators. Let them find the answer by clicking.
+  en: This is the most common question from operators. Let students find the answer with what-if branches.
   zh: 运维人员最常问的问题。让他们通过点击自己找到答案。

@@ -1,12 +1,12 @@
 title:
-  en: "Famous bugs: the answer from yesterday"
-  zh: 著名的错误：昨天的答案
+  en: "Famous bugs: stale reads"
+  zh: 著名缺陷：过期读
 about:
-  en: An early etcd answered reads from any member that thought it led. A test tool found it in 2014.
-  zh: 早期的 etcd 让任何自认为是领导者的成员直接回答读取。2014 年一个测试工具发现了它。
+  en: Early etcd served reads from any member that considered itself the leader. Jepsen found the bug in 2014.
+  zh: 早期的 etcd 允许任何自认为是领导者的成员直接处理读请求。Jepsen 在 2014 年发现了这个缺陷。
 source: "etcd 0.4.1; Jepsen, etcd and Consul, 2014"
 scenes:
-  - chapter: {en: As it was, zh: 当时的情况}
+  - chapter: {en: With the bug, zh: 有缺陷的版本}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly without a leader asks a majority before it reads
@@ -16,8 +16,8 @@ scenes:
       quietly settle
       cut 1 | 2 3
     say:
-      en: n1 leads and is cut off. In this version a leader answers reads from its own memory.
-      zh: n1 领导，然后被断开。在这个版本中，领导者凭自己的记忆回答读取。
+      en: A partition isolates the leader n1. In this version, a leader serves reads from its local state.
+      zh: 网络分区隔离了领导者 n1。在这个版本中，领导者直接用本地状态处理读请求。
   - do: |
       quietly campaign 2
       quietly settle
@@ -25,10 +25,10 @@ scenes:
       quietly settle
       read 1 1
     say:
-      en: n2 takes over, and Bob gets the lock. Ann asks n1, hears "free", and walks in.
-      zh: n2 接管，鲍勃得到了锁。安问 n1，听到“空闲”，就走了进去。
+      en: n2 becomes leader, and Bob acquires the lock. Ann reads from n1, sees "free", and enters the critical section too.
+      zh: n2 成为领导者，鲍勃获得锁。安从 n1 读到“free”，也进入了临界区。
     expect: "broken: read linearizability: node"
-  - chapter: {en: With the rule, zh: 有了规则}
+  - chapter: {en: With the fix, zh: 修复之后}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly campaign 1
@@ -43,8 +43,8 @@ scenes:
       read 1 1
       quietly settle
     say:
-      en: The same run with the rule in place. n1 asks a majority whether it still leads, nobody confirms, and Ann gets no answer. She tries another member and hears the truth.
-      zh: 同样的过程，但有了规则。n1 询问多数派自己是否仍在领导，没有人确认，安得不到回答。她换一个成员询问，听到了真相。
+      en: In the same run with ReadIndex, n1 cannot confirm its leadership with a majority, so it does not respond. Ann retries on another member and reads the current value.
+      zh: 同样的运行，但使用 ReadIndex。n1 无法通过多数派确认领导权，所以不响应。安向另一个成员重试，读到最新的值。
 exercises:
-  - en: Could Ann have noticed the mistake by herself?
-    zh: 安自己能发现这个错误吗？
+  - en: Could Ann have detected the stale read herself?
+    zh: 安自己能发现这次过期读吗？

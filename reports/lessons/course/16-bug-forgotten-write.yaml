@@ -1,12 +1,12 @@
 title:
-  en: "Famous bugs: confirmed, not written"
-  zh: 著名的错误：确认了，却没有写入
+  en: "Famous bugs: acknowledging before fsync"
+  zh: 著名缺陷：fsync 之前就确认
 about:
-  en: A follower that says "I have it" before its disk does. Many databases shipped this, some for years.
-  zh: 跟随者在磁盘写完之前就说“我有了”。许多数据库都发布过这个错误，有的持续多年。
-source: Raft 5.3; etcd 14370 and its relatives
+  en: A follower acknowledges an entry before it is durable. Many databases have shipped this bug, some for years.
+  zh: 跟随者在日志条目持久化之前就确认。许多数据库都发布过这个缺陷，有的持续多年。
+source: Raft 5.3; etcd issue 14370 and related bugs
 scenes:
-  - chapter: {en: As it was, zh: 当时的情况}
+  - chapter: {en: With the bug, zh: 有缺陷的版本}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly without entries on disk before they are confirmed
@@ -18,26 +18,26 @@ scenes:
       deliver 1->2
       deliver 2->1
     say:
-      en: n3 is away for a moment. n2 takes the payment into its memory and confirms it at once. Two of three, says the leader, and tells the client "paid".
-      zh: n3 暂时不在。n2 把付款放进内存并立即确认。领导者说三个中的两个有了，并告诉客户端“已付款”。
+      en: n3 is briefly disconnected. n2 acknowledges the payment while it is only in memory. The leader counts two of three, commits the entry, and responds to the client.
+      zh: n3 暂时断开。付款条目还只在内存中，n2 就发出了确认。领导者计得三个中的两个，提交该条目并响应客户端。
     expect: "1: commit=2"
   - do: |
       quietly lose
       crash 1
       crash 2
     say:
-      en: The power fails. n2's disk had not finished.
-      zh: 断电了。n2 的磁盘还没有写完。
+      en: The power fails before the fsync on n2 completes.
+      zh: n2 的 fsync 完成之前断电了。
   - do: |
       heal
       restart 2
       quietly campaign 2
       quietly settle
     say:
-      en: n2 and n3 are back first. Neither knows of a payment. They are a majority and go on without it.
-      zh: n2 和 n3 先回来。两者都不知道有付款。它们是多数派，就在没有它的情况下继续。
+      en: n2 and n3 recover first. Neither has the payment, but they form a majority and continue. The acknowledged write is lost.
+      zh: n2 和 n3 先恢复。两者都没有这笔付款，但它们构成多数派并继续工作。已确认的写入丢失了。
     expect: "broken: leader completeness:"
-  - chapter: {en: With the rule, zh: 有了规则}
+  - chapter: {en: With the fix, zh: 修复之后}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly campaign 1
@@ -47,16 +47,16 @@ scenes:
       propose 1 pay=100
       deliver 1->2
     say:
-      en: The same run with the rule in place. n2 has the payment in its memory and says nothing yet. The client waits, and is told nothing that may turn out wrong.
-      zh: 同样的过程，但有了规则。n2 的内存里有付款，但还什么都没说。客户端在等待，不会听到任何可能出错的话。
+      en: In the same run with the fix, n2 does not respond while the payment is only in memory. The client keeps waiting.
+      zh: 同样的运行，但已修复。付款条目只在内存中时 n2 不响应，客户端继续等待。
     expect: "1: commit=1"
   - do: |
       disk release 2
       deliver 2->1
     say:
-      en: The disk is done, and only now n2 confirms. "Paid" means that two disks know it.
-      zh: 磁盘写完了，直到现在 n2 才确认。“已付款”意味着两块磁盘都知道它。
+      en: The fsync completes, and only then does n2 acknowledge the entry. An acknowledged write is durable on two disks.
+      zh: fsync 完成后 n2 才确认该条目。已确认的写入已持久化在两块磁盘上。
     expect: "1: commit=2"
 exercises:
-  - en: Would five members have saved the payment? When not?
+  - en: Would five members have preserved the payment? In which cases would they not?
     zh: 五个成员能保住这笔付款吗？什么时候不能？

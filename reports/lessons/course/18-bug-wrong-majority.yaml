@@ -1,12 +1,12 @@
 title:
-  en: "Famous bugs: the wrong majority"
-  zh: 著名的错误：错误的多数派
+  en: "Famous bugs: the wrong joint quorum"
+  zh: 著名缺陷：错误的联合多数派
 about:
-  en: In a joint change old and new members have to agree each for themselves. Counting them together elects a second leader.
-  zh: 在联合变更中，新旧成员必须各自达成一致。把他们合在一起计数，会选出第二个领导者。
-source: Raft 6; Howard and others, Smart Casual Verification of CCF, NSDI 2025
+  en: Joint consensus needs separate majorities of the old and new voters. Counting them together elects a second leader.
+  zh: 联合共识需要新旧配置各自的多数派。把两者合并计数会选出第二个领导者。
+source: Raft 6; Howard et al., Smart Casual Verification of CCF, NSDI 2025
 scenes:
-  - chapter: {en: As it was, zh: 当时的情况}
+  - chapter: {en: With the bug, zh: 有缺陷的版本}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly without both majorities of a joint change
@@ -14,8 +14,8 @@ scenes:
       quietly settle
       change 1 -2 -3
     say:
-      en: Three members, and two are to go at once. n1 will stay alone. Until it is done, everything needs the old majority and the new one, which is n1.
-      zh: 三个成员，其中两个要同时离开，n1 将独自留下。完成之前，一切都需要旧的多数派和新的多数派，而新的就是 n1。
+      en: One change removes two of three members and leaves only n1. Until it completes, every decision needs a majority of the old configuration and of the new one, which is just n1.
+      zh: 一次变更移除三个成员中的两个，只留下 n1。变更完成之前，每个决定都需要旧配置的多数派和新配置（只有 n1）的多数派。
   - do: |
       quietly deliver 1->2
       quietly deliver 2->1
@@ -26,34 +26,34 @@ scenes:
       cut 1
       propose 1 x=1
     say:
-      en: n1 knows that the change is done. It counts alone, commits x=1, and tells its client so. n2 has not heard of the end yet.
-      zh: n1 知道变更已完成。它独自计数，提交 x=1，并告诉客户端。n2 还不知道变更结束了。
+      en: n1 has left the joint configuration. As the only voter, it commits x=1 and responds to the client. n2 is still in the joint configuration.
+      zh: n1 已离开联合配置。作为唯一的投票成员，它提交 x=1 并响应客户端。n2 仍处于联合配置。
     expect: "1: commit=4"
   - ask:
-      en: n2 hears nobody and stands for election. n3 votes for it. May n2 lead?
-      zh: n2 听不到任何人，于是竞选。n3 投给它。n2 可以领导吗？
+      en: n2 times out and starts an election, and n3 votes for it. Can n2 become leader?
+      zh: n2 超时并发起选举，n3 投票给它。n2 可以成为领导者吗？
     right:
-      en: No, it also needs the majority of the new members, n1
-      zh: 不可以，它还需要新成员的多数，也就是 n1
+      en: No, it also needs a majority of the new configuration, which is n1
+      zh: 不可以，它还需要新配置的多数派，也就是 n1
     wrong:
       - en: Yes, two of three are a majority
         zh: 可以，三个中的两个是多数
-      - en: Yes, since n1 is silent
-        zh: 可以，因为 n1 沉默了
+      - en: Yes, because n1 is unreachable
+        zh: 可以，因为 n1 不可达
     because:
-      en: Two of all three would be right if there were one group. In a joint configuration there are two.
-      zh: 如果只有一个组，三个中的两个是对的。在联合配置中有两个组。
+      en: Two of three would be enough in a single configuration. A joint configuration has two sets of voters and needs a majority of each.
+      zh: 在单一配置中，三个中的两个就够了。联合配置有两组投票成员，需要各自的多数派。
     do: |
       campaign 2
       deliver 2->3
       deliver 3->2
     say:
-      en: This version counts all of them together. n2 leads without x=1, while n1 still serves its clients.
-      zh: 这个版本把所有人合在一起计数。n2 在没有 x=1 的情况下领导，而 n1 还在为客户端服务。
+      en: This version counts all voters together. n2 becomes leader without x=1, while n1 still serves clients.
+      zh: 这个版本把所有投票成员合并计数。n2 在没有 x=1 的情况下成为领导者，而 n1 仍在为客户端服务。
     expect: |
       2: leader
       broken: leader completeness:
-  - chapter: {en: With the rule, zh: 有了规则}
+  - chapter: {en: With the fix, zh: 修复之后}
     do: |
       cluster 1 2 3 pre_vote=no check_quorum=no
       quietly campaign 1
@@ -71,11 +71,11 @@ scenes:
       deliver 2->3
       deliver 3->2
     say:
-      en: The same run with the rule in place. n2 has two votes and waits for n1, which never comes. Nobody leads but n1.
-      zh: 同样的过程，但有了规则。n2 有两票，等待永远不会来的 n1。除了 n1 没有人领导。
+      en: In the same run with the fix, n2 has two votes but never gets the vote of n1. n1 remains the only leader.
+      zh: 同样的运行，但已修复。n2 有两票，却始终得不到 n1 的选票。n1 仍是唯一的领导者。
     expect: |
       1: leader
       2: candidate
 exercises:
-  - en: Find the shortest such run yourself, with tercet sim explore --exhaustive and --mutation joint-single-majority.
+  - en: Find the shortest such run with tercet sim explore --exhaustive and --mutation joint-single-majority.
     zh: 用 tercet sim explore --exhaustive 和 --mutation joint-single-majority 自己找出最短的这种过程。

@@ -1,7 +1,7 @@
-/* One future: the ring with its logs. Two boards stand side by side while somebody asks "what if?". */
+/* One branch of a run: the ring and its logs. A what-if branch shows two boards side by side. */
 class Board {
   constructor(parent, view, act) {
-    this.past = new Past(view);
+    this.timeline = new Timeline(view);
     this.box = element(parent, "section", { class: "board" });
     this.heading = element(this.box, "h2", { hidden: "" });
     const stage = element(this.box, "div", { class: "stage" });
@@ -9,8 +9,8 @@ class Board {
     svg.setAttribute("class", "ring");
     stage.appendChild(svg);
     this.logs = element(this.box, "div", { class: "logs" });
-    this.ring = new Ring(svg, this.past, act);
-    this.messages = new Messages(this.ring, this.past);
+    this.ring = new Ring(svg, this.timeline, act);
+    this.messages = new Messages(this.ring, this.timeline);
   }
 
   name(text) {
@@ -19,10 +19,10 @@ class Board {
   }
 
   draw(index) {
-    const state = this.past.stateAt(index);
-    drawLogs(this.logs, this.past, state, index);
-    this.ring.draw(state, this.past.steps[index] || { node: -1 }, index);
-    this.move(index, this.past.times[index] ?? 0, true);
+    const state = this.timeline.stateAt(index);
+    drawLogs(this.logs, this.timeline, state, index);
+    this.ring.draw(state, this.timeline.steps[index] || { node: -1 }, index);
+    this.move(index, this.timeline.times[index] ?? 0, true);
   }
 
   move(index, moment, resting = false) { this.messages.draw(index, moment, resting); }

@@ -1,22 +1,22 @@
-/* The shipped core in this browser, by Pyodide. It is in the page, or in a file beside it that is loaded when somebody
-   first asks; from then on no network is needed, and none is used. */
+/* Runs the production Raft core in the browser with Pyodide. The bundle is embedded in the page, or loaded from a file
+   next to it on the first what-if request. It never uses the network. */
 let loading = null;
 function browserCore() {
   loading ||= startCore().catch((problem) => { loading = null; throw problem; });
   return loading;
 }
 
-const coreIsThere = () => loading !== null;
+const coreRequested = () => loading !== null;
 
 async function coreParts() {
   const inside = $("core");
   if (inside && !window.tercetCore) (0, eval)(inside.textContent);
   if (window.tercetCore) return window.tercetCore;
-  if (!page.core) throw new Error(say("This page came without the core. Open it with tercet, or export it with --core, to ask."));
+  if (!page.core) throw new Error(translate("This page does not include the Raft core. To run what-if branches, open it with tercet or export it with --core."));
   await new Promise((done, failed) => {
     const script = element(document.head, "script", { src: page.core });
     script.onload = done;
-    script.onerror = () => failed(new Error(say(["The file {0} must lie beside this page to ask.", page.core])));
+    script.onerror = () => failed(new Error(translate(["What-if branches need the file {0} in the same directory as this page.", page.core])));
   });
   return window.tercetCore;
 }
@@ -26,7 +26,7 @@ async function unpacked(text) {
   return new Uint8Array(await new Response(body.pipeThrough(new DecompressionStream("gzip"))).arrayBuffer());
 }
 
-/* Pyodide asks for its files by address; they are answered from memory, and nothing else is let out. */
+/* Pyodide fetches its files by URL. Serve them from memory and block all other requests. */
 async function startCore() {
   const parts = await coreParts(), files = {};
   for (const [name, text] of Object.entries(parts)) files[name] = await unpacked(text);

@@ -1,13 +1,13 @@
-/* The list of lessons, and the chapters of one. */
+/* The lesson list and the chapter bar. */
 function drawCourse(open) {
   const box = $("course");
   box.replaceChildren();
-  element(box, "h2", {}, tell(page.title) || say("Lessons"));
+  element(box, "h2", {}, localize(page.title) || translate("Lessons"));
   const list = element(box, "ol");
   page.plays.forEach((play, place) => {
     const item = element(list, "li"), card = button(item, "", () => open(place), { class: "card" });
-    element(card, "b", {}, tell(play.title));
-    element(card, "span", {}, tell(play.about));
+    element(card, "b", {}, localize(play.title));
+    element(card, "span", {}, localize(play.about));
     if (play.source) element(card, "cite", {}, play.source);
   });
 }
@@ -19,13 +19,13 @@ function drawChapters(play, stops, cursor, go) {
   if (starts[0] !== 0) starts.unshift(0);
   starts.forEach((start, place) => {
     const end = starts[place + 1] ?? stops.length, done = Math.max(0, Math.min(1, (cursor - start + 1) / (end - start)));
-    const name = tell(play.scenes[stops[start].scene]?.chapter);
+    const name = localize(play.scenes[stops[start].scene]?.chapter);
     const part = button(box, name, () => go(start), { class: `chapter${cursor >= start && cursor < end ? " current" : ""}`, style: `flex-grow:${end - start};--done:${done * 100}%`, title: name });
     part.setAttribute("aria-label", name);
   });
 }
 
-/* Where a lesson stops: at a question before its scene, then at each step that shows something. */
+/* Return a lesson's stops: one for each question, before its scene, and one for each visible step. */
 function stopsOf(play) {
   const stops = [];
   play.scenes.forEach((scene, place) => {

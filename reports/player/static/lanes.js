@@ -1,23 +1,23 @@
-/* The whole trace in a strip, a lane for each member: its role and term, faults, and where we are. */
+/* The overview strip: one lane per member with its role and term, plus faults and the cursor. */
 const LANE = 20;
 
 class Lanes {
-  constructor(past) { this.past = past; }
+  constructor(timeline) { this.timeline = timeline; }
 
   prepare(stops) {
-    const { past } = this, state = past.blank();
+    const { timeline } = this, state = timeline.blank();
     let at = 0;
     this.rows = stops.map(({ step }) => {
-      for (; at <= step; at++) past.change(state, past.steps[at]);
-      return state.map((node) => [node.up ? node.role : 4, node.born ? node.term : -1]);
+      for (; at <= step; at++) timeline.change(state, timeline.steps[at]);
+      return state.map((node) => [node.up ? node.role : 4, node.started ? node.term : -1]);
     });
-    this.kinds = stops.map(({ step }) => past.steps[step]?.kind);
+    this.kinds = stops.map(({ step }) => timeline.steps[step]?.kind);
     this.key = "";
   }
 
-  /* The strip is painted once; where we are is a frame over it. */
+  /* The strip is painted once; the cursor is an overlay. */
   draw(cursor) {
-    const key = [innerWidth, devicePixelRatio, words.language, document.documentElement.dataset.theme].join();
+    const key = [innerWidth, devicePixelRatio, i18n.language, document.documentElement.dataset.theme].join();
     if (this.key !== key) this.paint($("overview"), devicePixelRatio || 1);
     this.key = key;
     const column = this.width / Math.max(1, this.rows.length);
@@ -25,7 +25,7 @@ class Lanes {
   }
 
   paint(canvas, ratio) {
-    const height = LANE * this.past.nodes.length + 2, width = canvas.clientWidth || 800;
+    const height = LANE * this.timeline.nodes.length + 2, width = canvas.clientWidth || 800;
     this.width = width;
     this.left = canvas.offsetLeft;
     canvas.style.height = $("here").style.height = `${height}px`;
@@ -36,7 +36,7 @@ class Lanes {
     const names = ["follower", "pre", "candidate", "leader", "down"];
     const lines = names.map((name) => css(`--${name}`)), fills = names.map((name) => css(`--${name}-fill`));
     const column = width / Math.max(1, this.rows.length);
-    this.past.nodes.forEach((_, node) => this.lane(pen, node, column, lines, fills));
+    this.timeline.nodes.forEach((_, node) => this.lane(pen, node, column, lines, fills));
     const marks = { fault: css("--bad"), crash: css("--bad"), broken: css("--bad"), heal: css("--good") };
     this.kinds.forEach((kind, at) => {
       if (!marks[kind]) return;
@@ -56,7 +56,7 @@ class Lanes {
       pen.fillStyle = lines[role]; pen.fillRect(x, y + LANE - 6, wide, 3);
       if (role === 3) pen.fillRect(x, y, wide, 3);
       pen.font = "600 11px sans-serif";
-      const label = term < 0 ? "" : say(role === 4 ? "down" : ["term {0}", term]);
+      const label = term < 0 ? "" : translate(role === 4 ? "down" : ["term {0}", term]);
       if (wide > pen.measureText(label).width + 8) pen.fillText(label, x + 4, y + 12);
       start = end;
     }

@@ -1,7 +1,7 @@
-/* Who is where: one play at a time, one cursor over its stops, and the keys of a presenter's remote. */
+/* Player state and controls: the current play, a cursor over its stops, and keyboard and presenter remote input. */
 const player = { play: null, boards: [], stops: [], cursor: 0, turns: [], playing: false, frame: 0 };
 const isLesson = () => player.play.scenes.length > 0 && !player.turns.length;
-const calm = () => matchMedia("(prefers-reduced-motion: reduce)").matches;
+const reducedMotion = () => matchMedia("(prefers-reduced-motion: reduce)").matches;
 
 function open(place, cursor = 0) {
   pause();
@@ -11,7 +11,7 @@ function open(place, cursor = 0) {
   document.querySelector("main").hidden = document.querySelector("footer").hidden = false;
   player.turns = [];
   showBoards([player.play.view]);
-  restop(0);
+  updateStops(0);
   go(cursor);
   label();
 }
@@ -21,19 +21,19 @@ function showBoards(views) {
   $("boards").replaceChildren();
   player.boards = views.map((view, place) => new Board($("boards"), view, (what, event) => clicked(place, what, event)));
   $("boards").className = views.length > 1 ? "two" : "";
-  player.lanes = new Lanes(player.boards[0].past);
+  player.lanes = new Lanes(player.boards[0].timeline);
   return old;
 }
 
-/* The stops of a lesson are its author's; of a trace, the steps of at least that weight. */
-function restop(keep) {
-  const { play, boards, turns } = player, [{ past }] = boards;
+/* Recompute the stops. A lesson defines its stops; a plain trace stops at steps of at least the filter's weight. */
+function updateStops(keep) {
+  const { play, boards, turns } = player, [{ timeline }] = boards;
   document.body.className = turns.length ? "forked" : isLesson() ? "lesson" : "trace";
   if (turns.length) player.stops = forkStops(boards, turns[0].at);
   else if (isLesson()) player.stops = play.stops ||= stopsOf(play);
   else {
-    const weight = Number($("filter").value), all = past.steps.map((_, step) => ({ step }));
-    const some = all.filter(({ step }) => (past.steps[step].weight || 0) >= weight || past.steps[step].mismatch);
+    const weight = Number($("filter").value), all = timeline.steps.map((_, step) => ({ step }));
+    const some = all.filter(({ step }) => (timeline.steps[step].weight || 0) >= weight || timeline.steps[step].mismatch);
     player.stops = some.length ? some : all;
   }
   player.lanes.prepare(player.stops);
@@ -42,9 +42,9 @@ function restop(keep) {
   return at < 0 ? player.stops.length - 1 : at;
 }
 
-/* Both futures step together, each from one thing that matters to the next. */
+/* Both branches advance together, each to its next state change. */
 function forkStops(boards, at) {
-  const after = boards.map(({ past }) => past.steps.map((step, index) => [step, index]).filter(([step, index]) => index > at && step.weight >= 2).map(([, index]) => index));
+  const after = boards.map(({ timeline }) => timeline.steps.map((step, index) => [step, index]).filter(([step, index]) => index > at && step.weight >= 2).map(([, index]) => index));
   const stops = [{ step: at, other: at }];
   for (let place = 0; place < Math.max(after[0].length && 1, after[1].length); place++)
     stops.push({ step: after[0][place] ?? after[0].at(-1) ?? at, other: after[1][place] ?? after[1].at(-1) ?? at });
@@ -57,60 +57,60 @@ function go(at) {
   const stop = player.stops[player.cursor];
   if (!stop) return;
   player.boards.forEach((board, place) => board.draw(place ? stop.other : stop.step));
-  drawWords(stop);
+  drawText(stop);
   $("scrub").value = player.cursor;
   $("position").textContent = `${player.cursor + 1} / ${player.stops.length}`;
   document.body.dataset.step = stop.step;
   document.body.dataset.stop = player.cursor;
-  remember(stop);
+  updateUrl(stop);
 }
 
-function drawWords(stop) {
-  const { play, boards, stops, cursor } = player, [{ past }] = boards, lesson = isLesson();
+function drawText(stop) {
+  const { play, boards, stops, cursor } = player, [{ timeline }] = boards, lesson = isLesson();
   $("story").hidden = !lesson;
   if (lesson) { drawStory(play, stop, () => forward()); drawChapters(play, stops, cursor, go); }
   const box = $("now");
   box.replaceChildren();
   if (boards.length > 1) {
-    drawStep(box, past, stop.step, say("as it was"));
-    drawStep(box, boards[1].past, stop.other, say("what if"));
+    drawStep(box, timeline, stop.step, translate("original run"));
+    drawStep(box, boards[1].timeline, stop.other, translate("what if"));
   } else if (!stop.question && !(lesson && play.scenes[stop.scene].picture === stop.step)) {
-    drawStep(box, past, stop.step, lesson ? "" : `${clock(past.times[stop.step] - past.times[0])} · ${say(["step {0} of {1}", stop.step + 1, past.steps.length])}`);
+    drawStep(box, timeline, stop.step, lesson ? "" : `${clock(timeline.times[stop.step] - timeline.times[0])} · ${translate(["step {0} of {1}", stop.step + 1, timeline.steps.length])}`);
   }
-  if (lesson) drawBroken(box, play, past, stop);
+  if (lesson) drawViolation(box, play, timeline, stop);
   box.hidden = !box.childNodes.length;
-  if (!lesson && boards.length < 2) { drawEvents(past, stops, cursor, (at) => { pause(); go(at); }); player.lanes.draw(cursor); }
+  if (!lesson && boards.length < 2) { drawEvents(timeline, stops, cursor, (at) => { pause(); go(at); }); player.lanes.draw(cursor); }
   drawTasks(play, stop);
   drawWhatIf();
 }
 
-/* The address names the place, a moment later: browsers refuse to be told too often. */
-let remembering = 0;
-function remember(stop) {
+/* Store the position in the URL. Debounced, because browsers rate-limit history updates. */
+let urlTimer = 0;
+function updateUrl(stop) {
   const many = page.plays.length > 1 || player.play.scenes.length ? `${player.play.name}/` : "";
   const place = player.turns.length ? `?${encodeURI(chainText(player.turns))}` : isLesson() ? player.cursor + 1 : stop.step;
-  clearTimeout(remembering);
-  remembering = setTimeout(() => history.replaceState(null, "", `#${many}${place}`), 150);
+  clearTimeout(urlTimer);
+  urlTimer = setTimeout(() => history.replaceState(null, "", `#${many}${place}`), 150);
 }
 
-// -- moving -----------------------------------------------------------------------------------------
+// -- navigation -------------------------------------------------------------------------------------
 
-/* One stop on; messages are seen to move there. */
+/* Advance one stop and animate the messages. */
 function forward() {
   const { stops, cursor, boards } = player;
   if (cursor >= stops.length - 1) return;
-  if (calm() || !isLesson()) { go(cursor + 1); return; }
+  if (reducedMotion() || !isLesson()) { go(cursor + 1); return; }
   const from = stops[cursor], to = stops[cursor + 1];
   go(cursor + 1);
-  if (to.step > from.step) travel(from.step, to.step, 420, () => boards[0].draw(to.step));
+  if (to.step > from.step) animateMessages(from.step, to.step, 420, () => boards[0].draw(to.step));
 }
 
-function travel(from, to, length, done) {
-  const [{ past, messages }] = player.boards, began = performance.now(), start = past.times[from] ?? 0;
+function animateMessages(from, to, length, done) {
+  const [{ timeline, messages }] = player.boards, began = performance.now(), start = timeline.times[from] ?? 0;
   const move = (now) => {
     const part = Math.min(1, (now - began) / length);
     if (part >= 1) { done(); return; }
-    messages.draw(Math.max(from, 0), start + (past.times[to] - start) * part, false);
+    messages.draw(Math.max(from, 0), start + (timeline.times[to] - start) * part, false);
     player.frame = requestAnimationFrame(move);
   };
   cancelAnimationFrame(player.frame);
@@ -120,56 +120,56 @@ function travel(from, to, length, done) {
 function pause() {
   player.playing = false;
   cancelAnimationFrame(player.frame);
-  $("play").textContent = say("▶ play");
+  $("play").textContent = translate("▶ play");
 }
 
 function start() {
   if (player.cursor >= player.stops.length - 1) go(0);
   player.playing = true;
-  $("play").textContent = say("❚❚ pause");
-  hop();
+  $("play").textContent = translate("❚❚ pause");
+  playNext();
 }
 
-function hop() {
+function playNext() {
   const { playing, cursor, stops } = player;
   if (!playing) return;
   if (cursor >= stops.length - 1) { pause(); return; }
-  const next = () => { if (player.playing) { go(cursor + 1); hop(); } };
+  const next = () => { if (player.playing) { go(cursor + 1); playNext(); } };
   const length = (isLesson() ? 1600 : 600) / Number($("speed").value);
-  travel(stops[cursor].step, stops[cursor + 1].step, length, next);
+  animateMessages(stops[cursor].step, stops[cursor + 1].step, length, next);
 }
 
 // -- what if? ---------------------------------------------------------------------------------------
 
 function clicked(board, what, event) {
   event.stopPropagation();
-  const { past } = player.boards[board], stop = player.stops[player.cursor], at = board ? stop.other : stop.step;
+  const { timeline } = player.boards[board], stop = player.stops[player.cursor], at = board ? stop.other : stop.step;
   if (at < 0 || !player.play.trace) return;
-  openMenu(event, ...choices(past, at, what), (command) => ask(board, at, [command, STEPS]));
+  openMenu(event, ...choices(timeline, at, what), (command) => addBranch(board, at, [command, STEPS]));
 }
 
-async function ask(board, at, commands) {
+async function addBranch(board, at, commands) {
   pause();
   const turns = [...(board ? player.turns : []), { at, do: commands }];
   await follow(turns, board ? player.cursor : 0);
 }
 
-/* Show the future to which a chain of turns leads. */
+/* Compute and show the run that results from a chain of branches. */
 async function follow(turns, cursor) {
   const recorded = player.play.view;
   $("what-if").dataset.state = "asking";
-  $("what-if").textContent = page.ask || coreIsThere() ? say("asking the core …") : say("loading the core, this takes some seconds …");
+  $("what-if").textContent = page.ask || coreRequested() ? translate("running the core …") : translate("loading the core, which takes a few seconds …");
   let reply;
-  try { reply = await answer(player.play, turns); } catch (problem) { reply = { problem: problem.message }; }
+  try { reply = await requestBranch(player.play, turns); } catch (problem) { reply = { problem: problem.message }; }
   $("what-if").dataset.state = "";
   if (reply.problem) { drawWhatIf(reply.problem); return; }
   keepLabels(recorded, reply.view);
   player.turns = turns;
   player.saved = reply.trace;
   showBoards([recorded, reply.view]);
-  player.boards[0].name(say("as it was"));
-  player.boards[1].name(say(["what if: {0}", turns.map((turn) => turn.do.filter((command) => command !== STEPS).map(spoken).join(", ")).filter(Boolean).join("; ")]));
-  restop(0);
+  player.boards[0].name(translate("original run"));
+  player.boards[1].name(translate(["what if: {0}", turns.map((turn) => turn.do.filter((command) => command !== STEPS).map(commandLabel).join(", ")).filter(Boolean).join("; ")]));
+  updateStops(0);
   go(Math.max(1, cursor));
 }
 
@@ -177,7 +177,7 @@ function back() {
   const [first] = player.turns;
   player.turns = [];
   showBoards([player.play.view]);
-  go(restop(first.at));
+  go(updateStops(first.at));
 }
 
 function drawWhatIf(problem = "") {
@@ -188,39 +188,39 @@ function drawWhatIf(problem = "") {
   if (box.hidden) return;
   if (problem) element(box, "p", { class: "problem" }, problem);
   const forked = player.turns.length > 0, board = forked ? 1 : 0, stop = player.stops[player.cursor];
-  if (!forked) element(box, "p", { class: "hint" }, say("What if? Click a member, a message or a link."));
+  if (!forked) element(box, "p", { class: "hint" }, translate("What if? Click a member, a message or a link."));
   const row = element(box, "div", { class: "row" }), at = forked ? stop.other : stop.step;
   if (forked) {
-    const end = player.boards[1].past.steps.length - 1;
-    button(row, say("go on"), () => ask(1, end, [STEPS]));
-    button(row, say("back to what was"), back);
-    if (player.saved) element(row, "a", { href: `data:application/octet-stream;base64,${player.saved}`, download: "what-if.trace", class: "button" }, say("save"));
+    const end = player.boards[1].timeline.steps.length - 1;
+    button(row, translate("continue"), () => addBranch(1, end, [STEPS]));
+    button(row, translate("back to the original run"), back);
+    if (player.saved) element(row, "a", { href: `data:application/octet-stream;base64,${player.saved}`, download: "what-if.trace", class: "button" }, translate("save"));
   }
-  if (at >= 0) button(row, say("without a rule …"), (event) => openMenu(event, say("a rule were missing"), page.rules.map((rule) => [rule, `without ${rule}`]), (command) => ask(board, at, [command, STEPS])));
+  if (at >= 0) button(row, translate("disable a rule …"), (event) => openMenu(event, translate("a rule is disabled"), page.rules.map((rule) => [rule, `without ${rule}`]), (command) => addBranch(board, at, [command, STEPS])));
 }
 
-// -- the page around it -----------------------------------------------------------------------------
+// -- page controls ----------------------------------------------------------------------------------
 
 const LABELS = {
   back: "◀ back", forward: "next ▶", "speed-label": "speed", "filter-label": "show", keys: "← → step · space play · B black · F full screen · N notes",
 };
-const FILTER = ["milestones", "what changes something", "all messages", "every step"];
+const FILTER = ["milestones", "state changes", "all messages", "every step"];
 
 function label() {
   const { play } = player;
-  document.documentElement.lang = words.language;
-  for (const [id, text] of Object.entries(LABELS)) ($(id).querySelector("span") || $(id)).textContent = say(text);
-  [...$("filter").options].forEach((option, place) => { option.textContent = say(FILTER[place]); });
-  $("play").textContent = say(player.playing ? "❚❚ pause" : "▶ play");
-  $("language").textContent = words.language === "en" ? "中文" : "English";
+  document.documentElement.lang = i18n.language;
+  for (const [id, text] of Object.entries(LABELS)) ($(id).querySelector("span") || $(id)).textContent = translate(text);
+  [...$("filter").options].forEach((option, place) => { option.textContent = translate(FILTER[place]); });
+  $("play").textContent = translate(player.playing ? "❚❚ pause" : "▶ play");
+  $("language").textContent = i18n.language === "en" ? "中文" : "English";
   $("menu").hidden = !play || page.plays.length < 2;
-  $("title").textContent = play ? tell(play.title) || say(play.view.title) : tell(page.title);
+  $("title").textContent = play ? localize(play.title) || translate(play.view.title) : localize(page.title);
   document.title = $("title").textContent;
   $("facts").replaceChildren();
   if (play && !play.scenes.length) for (const [name, value] of play.view.facts) {
     const row = element($("facts"), "div", { class: name === "replay" ? (String(value[0]).startsWith("differs") ? "bad" : "good") : name === "verdict" ? "bad" : "" });
-    element(row, "dt", {}, say(name));
-    element(row, "dd", {}, say(value));
+    element(row, "dt", {}, translate(name));
+    element(row, "dd", {}, translate(value));
   }
   $("names").replaceChildren();
   if (play) for (const node of play.view.nodes) element($("names"), "div", {}, node[0]);
@@ -234,14 +234,14 @@ function menu() {
   $("course").hidden = false;
   drawCourse(open);
   label();
-  clearTimeout(remembering);
+  clearTimeout(urlTimer);
   history.replaceState(null, "", "#");
 }
 
 function redraw() { if (player.play) go(player.cursor); else drawCourse(open); }
 
-function speak(language) {
-  words.language = language;
+function setLanguage(language) {
+  i18n.language = language;
   label();
   redraw();
 }
@@ -254,8 +254,8 @@ $("last").onclick = moved(Infinity);
 $("play").onclick = () => (player.playing ? pause() : start());
 $("menu").onclick = menu;
 $("scrub").oninput = (event) => { pause(); go(Number(event.target.value)); };
-$("filter").onchange = () => { pause(); go(restop(player.stops[player.cursor].step)); };
-$("language").onclick = () => speak(words.language === "en" ? "zh" : "en");
+$("filter").onchange = () => { pause(); go(updateStops(player.stops[player.cursor].step)); };
+$("language").onclick = () => setLanguage(i18n.language === "en" ? "zh" : "en");
 $("theme").onclick = () => {
   const root = document.documentElement;
   root.dataset.theme = root.dataset.theme === "dark" ? "light" : "dark";
@@ -266,7 +266,7 @@ $("overview").onpointerdown = (event) => { $("overview").setPointerCapture(event
 $("overview").onpointermove = (event) => { if (event.buttons) seek(event); };
 document.addEventListener("click", (event) => { if (!$("pop").contains(event.target) && !event.target.closest("#what-if")) $("pop").hidden = true; });
 
-/* Remotes send page down and page up, and a full stop or B for a black screen. */
+/* Presenter remotes send Page Down and Page Up, and a period or B to blank the screen. */
 const KEYS = {
   ArrowRight: () => { pause(); forward(); }, ArrowLeft: moved(-1), PageDown: () => { pause(); forward(); }, PageUp: moved(-1),
   Home: moved(-Infinity), End: moved(Infinity), " ": () => $("play").click(), ".": black, b: black, l: () => $("language").click(),
@@ -282,49 +282,49 @@ document.addEventListener("keydown", (event) => {
   const act = KEYS[event.key];
   if (act) { event.preventDefault(); act(); } else if (/^[1-9]$/.test(event.key)) document.querySelectorAll(".answer")[event.key - 1]?.click();
 });
-addEventListener("hashchange", () => arrive());
+addEventListener("hashchange", () => navigate());
 let resizing = 0;
 addEventListener("resize", () => { cancelAnimationFrame(resizing); resizing = requestAnimationFrame(redraw); });
 
-/* Go where an address says: #play/stop, #step, or #play/?at:command,command;... */
-function arrive(address = decodeURI(location.hash)) {
+/* Navigate to a URL fragment: #play/stop, #step, or #play/?at:command,command;... */
+function navigate(address = decodeURI(location.hash)) {
   const [, name, place] = /^#(?:([^/?]*)\/)?(.*)$/.exec(address || "#");
   const at = Math.max(0, page.plays.findIndex((play) => play.name === name));
   if (page.plays.length > 1 && !name) { menu(); return; }
   open(at, 0);
   if (place.startsWith("?")) follow(chainOf(place.slice(1)), 0);
-  else if (place) go(isLesson() ? Number(place) - 1 : restop(reveal(Number.parseInt(place, 10) || 0)));
-  else if (!isLesson()) go(restop(firstSight(player.boards[0].past)));
+  else if (place) go(isLesson() ? Number(place) - 1 : updateStops(reveal(Number.parseInt(place, 10) || 0)));
+  else if (!isLesson()) go(updateStops(initialStep(player.boards[0].timeline)));
 }
 
-/* Whoever asks for a step gets that one, though the filter would leave it out. */
+/* Lower the filter if it would hide the requested step. */
 function reveal(step) {
-  const named = player.boards[0].past.steps[step];
+  const named = player.boards[0].timeline.steps[step];
   if (named) $("filter").value = Math.min(Number($("filter").value), named.weight || 0);
   return step;
 }
 
-/* A trace opens where all who start at its beginning have started. */
-function firstSight(past) {
+/* A trace opens after its initial start records. */
+function initialStep(timeline) {
   let at = 0;
-  while (at + 1 < past.steps.length && past.steps[at + 1].kind === "start") at++;
+  while (at + 1 < timeline.steps.length && timeline.steps[at + 1].kind === "start") at++;
   return at;
 }
 
-/* For pages around this one. `show`: another view of the same play, of what is going on now; whoever is at its end stays
-   there. `go`: to an address as the page itself makes them, such as "#123" for step 123 of a trace. */
+/* API for embedding pages. `show` replaces the view of the current play with a newer one; a cursor at the end stays at
+   the end. `go` navigates to a URL fragment, such as "#123" for step 123 of a trace. */
 window.tercet = {
-  go: arrive,
+  go: navigate,
   show(view) {
     const atEnd = player.cursor >= player.stops.length - 1, { step } = player.stops[player.cursor] || { step: 0 };
     player.play.view = view;
-    if (player.turns.length) return; // whoever looks at another future is left alone
+    if (player.turns.length) return; // do not disturb an open what-if branch
     showBoards([view]);
-    const kept = restop(step);
+    const kept = updateStops(step);
     go(atEnd ? Infinity : kept);
   },
 };
 
 document.documentElement.dataset.theme = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
 label();
-arrive();
+navigate();

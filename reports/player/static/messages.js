@@ -1,16 +1,16 @@
-/* Messages on their way: a trail, a head, and a label wherever there is room for one. */
-const SHORT = { "append+": "ack", beat: "♥", "beat+": "♥", propose: "propose", snapshot: "snapshot", transfer: "lead!", read: "read?", "read+": "read" };
+/* Messages in flight: a trail, an arrowhead, and a label if there is space. */
+const SHORT = { "append+": "ack", beat: "♥", "beat+": "♥", propose: "propose", snapshot: "snapshot", transfer: "transfer", read: "ReadIndex", "read+": "read ok" };
 
 function shortText({ kind, text }) {
   const [template, ...values] = Array.isArray(text) ? text : [text];
-  if (kind === "vote") return template.startsWith("would") ? "pre-vote?" : "vote?";
-  if (kind === "vote+") return template.endsWith("granted") ? (template.startsWith("pre") ? "pre-yes" : "yes") : "no";
-  if (kind === "append") return template.startsWith("append") ? ["append {0}", values[0].slice(1).join("-")] : "probe";
-  if (kind === "append+") return template.startsWith("my log") ? ["ok {0}", values[0]] : "no";
+  if (kind === "vote") return template.startsWith("PreVote") ? "PreVote" : "RequestVote";
+  if (kind === "vote+") return template.endsWith("granted") ? (template.startsWith("PreVote") ? "pre-granted" : "granted") : "rejected";
+  if (kind === "append") return template.startsWith("AppendEntries") ? ["append {0}", values[0].slice(1).join("-")] : "probe";
+  if (kind === "append+") return template.startsWith("AppendEntries accepted") ? ["ack {0}", values[0]] : "rejected";
   return SHORT[kind] || kind;
 }
 
-/* The curve between two members, as a function of the part that is done. */
+/* Return the curve between two members, parameterized by progress from 0 to 1. */
 function curve([x1, y1], [x2, y2], radius) {
   const length = Math.hypot(x2 - x1, y2 - y1) || 1, near = (1.36 * radius) / length;
   const [nx, ny] = [-(y2 - y1) / length, (x2 - x1) / length], bend = Math.min(0.9 * radius, length / 5);
@@ -21,14 +21,14 @@ function curve([x1, y1], [x2, y2], radius) {
 }
 
 class Messages {
-  constructor(ring, past) { Object.assign(this, { ring, past }); }
+  constructor(ring, timeline) { Object.assign(this, { ring, timeline }); }
 
   draw(index, moment, resting) {
-    const { ring, past } = this;
+    const { ring, timeline } = this;
     ring.trails.replaceChildren();
     ring.heads.replaceChildren();
     this.taken = (ring.places || []).filter(Boolean).flatMap((place) => ring.boxes(place));
-    const active = past.underWay(index, moment, resting).filter(([flight]) => ring.places && ring.places[flight.sender] && ring.places[flight.to]);
+    const active = timeline.inFlight(index, moment, resting).filter(([flight]) => ring.places && ring.places[flight.sender] && ring.places[flight.to]);
     const shown = active.map((row) => this.head(row));
     for (const row of shown) this.label(row);
   }
@@ -45,15 +45,15 @@ class Messages {
     const shape = lost ? ["cross", "M-7 -7L7 7M-7 7L7 -7", 0] : ["head", "M10 0L-8 -8L-4 0L-8 8Z", turn];
     element(group, "circle", { class: "grip", cx: x, cy: y, r: 16 });
     element(group, "path", { class: shape[0], d: shape[1], transform: `translate(${x.toFixed(1)} ${y.toFixed(1)}) rotate(${shape[2].toFixed(0)}) scale(${scale.toFixed(2)})` });
-    element(group, "title", {}, `${this.past.nodes[flight.sender][0]} → ${this.past.nodes[flight.to][0]}: ${say(flight.text)}`);
+    element(group, "title", {}, `${this.timeline.nodes[flight.sender][0]} → ${this.timeline.nodes[flight.to][0]}: ${translate(flight.text)}`);
     if (!lost) group.addEventListener("click", (event) => ring.act({ flight }, event));
     this.taken.push({ x: x - 8, y: y - 8, w: 16, h: 16 });
     return { flight, lost, here, way, group };
   }
 
-  /* Beside the head, on either side, or further back on the way: the first place that is free; else no label. */
+  /* Put the label at the first free position, on either side of the arrowhead or the trail. Omit it if none is free. */
   label({ flight, lost, here, way, group }) {
-    const size = Math.max(11, this.ring.size * 0.95), text = lost ? say(["{0} lost", shortText(flight)]) : say(shortText(flight));
+    const size = Math.max(11, this.ring.size * 0.95), text = lost ? translate(["{0} lost", shortText(flight)]) : translate(shortText(flight));
     const wide = measure(text, size, 650) + 4, high = size * 1.15;
     const { width, height } = this.ring.svg.viewBox.baseVal;
     for (const back of [0, 0.1, 0.2, 0.32, -0.12, 0.45]) {

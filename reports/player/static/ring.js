@@ -1,9 +1,9 @@
-/* The members in a ring, with the messages between them, drawn in the pixels that there are. A member is a shape with
-   its words below; sizes shrink until nothing covers anything. */
+/* The members, arranged in a ring and scaled to the available space. Each member is a shape with labels. Sizes shrink
+   until nothing overlaps. */
 const CROWN = "M-11 0L-13 -11L-6 -5L0 -14L6 -5L13 -11L11 0Z";
 const boxesMeet = (a, b, gap = 0) => a.x < b.x + b.w + gap && b.x < a.x + a.w + gap && a.y < b.y + b.h + gap && b.y < a.y + a.h + gap;
 
-/* How wide a text is; widths grow with the size, so each text is measured once. */
+/* Return the width of a text. Width is proportional to font size, so each text is measured once. */
 const measure = (() => {
   const pen = document.createElement("canvas").getContext("2d"), widths = new Map();
   return (text, size, weight = 600) => {
@@ -28,12 +28,12 @@ const circle = (r) => `M${r} 0A${r} ${r} 0 1 1 ${-r} 0A${r} ${r} 0 1 1 ${r} 0Z`;
 const shapeOf = (node, r) => (!node.up || node.role === 0 ? circle(r) : node.role === 3 ? polygon(6, r * 1.12, Math.PI / 6) : polygon(4, r * 1.16, 0));
 
 class Ring {
-  constructor(svg, past, act) {
-    Object.assign(this, { svg, past });
+  constructor(svg, timeline, act) {
+    Object.assign(this, { svg, timeline });
     this.links = element(svg, "g");
     this.pairs = [];
-    for (let one = 0; one < past.nodes.length; one++)
-      for (let two = one + 1; two < past.nodes.length; two++) {
+    for (let one = 0; one < timeline.nodes.length; one++)
+      for (let two = one + 1; two < timeline.nodes.length; two++) {
         const group = element(this.links, "g", { class: "link" });
         const parts = ["grip", "line"].map((name) => element(group, "line", { class: name }));
         const cross = element(group, "path", { class: "cross", d: "M-6 7L0 -7M1 7L7 -7" });
@@ -41,7 +41,7 @@ class Ring {
         this.pairs.push({ one, two, group, parts, cross });
       }
     this.trails = element(svg, "g");
-    this.nodes = past.nodes.map((node, place) => this.member(node, (event) => act({ node: place }, event)));
+    this.nodes = timeline.nodes.map((node, place) => this.member(node, (event) => act({ node: place }, event)));
     this.heads = element(svg, "g");
     this.act = act;
   }
@@ -63,19 +63,19 @@ class Ring {
     return made;
   }
 
-  /* Who has a place: those who have started at some time until now, or everybody when nobody has. */
+  /* Return the members to draw: those that have started so far, or all if none has. */
   present(state) {
-    const born = state.map((node, place) => (node.born ? place : -1)).filter((place) => place >= 0);
-    return born.length ? born : state.map((_, place) => place);
+    const started = state.map((node, place) => (node.started ? place : -1)).filter((place) => place >= 0);
+    return started.length ? started : state.map((_, place) => place);
   }
 
   layout(state) {
     const width = this.svg.clientWidth, height = this.svg.clientHeight, present = this.present(state);
-    const key = [width, height, words.language, ...present].join();
+    const key = [width, height, i18n.language, ...present].join();
     if (key === this.key || !width || !height) return;
     this.key = key;
-    const lines = [...ROLES, "not started", ["voted {0}", this.past.nodes.map(([name]) => name).sort((a, b) => b.length - a.length)[0]]];
-    this.longest = Math.max(...lines.map((line) => measure(say(line), 100, 650))) * 0.0108;
+    const lines = [...ROLES, "not started", ["voted {0}", this.timeline.nodes.map(([name]) => name).sort((a, b) => b.length - a.length)[0]]];
+    this.longest = Math.max(...lines.map((line) => measure(translate(line), 100, 650))) * 0.0108;
     this.svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
     for (let radius = Math.min(56, height / 4.4); ; radius -= 1.5) {
       this.radius = Math.max(11, radius);
@@ -96,23 +96,23 @@ class Ring {
     }
   }
 
-  /* Small shapes hold a name only; the term then stands below, where the vote would. */
+  /* A small shape holds only the name; the term then replaces the vote in the label. */
   slim() { return this.radius < 22; }
   wide() { return Math.max(2.7 * this.radius, this.longest * this.size + 4); }
   shapeHeight() { return 1.38 * this.radius; }
-  wordsHeight() { return 2.9 * this.size; }
+  labelHeight() { return 2.9 * this.size; }
 
-  /* Where the middles of the shapes are: an ellipse as large as the blocks leave room for. Words stand on the outer
-     side, above for the upper members and below for the others, where no message passes. */
+  /* Return the centers of the shapes, on the largest ellipse that fits. Labels go on the outer side, away from the
+     messages: above the upper members and below the others. */
   spread(present, width, height) {
     const count = present.length, side = this.wide() / 2 + 6;
     const turn = count === 2 ? Math.PI : -Math.PI / 2 - (count % 4 ? 0 : Math.PI / count);
     const points = present.map((_, at) => turn + (2 * Math.PI * at) / count).map((angle) => [Math.cos(angle), Math.sin(angle)]);
     const [low, high] = [Math.min(...points.map((p) => p[1])), Math.max(...points.map((p) => p[1]))], flat = high - low < 0.01;
-    const down = this.shapeHeight() + this.wordsHeight() + 5, up = flat ? this.shapeHeight() + 5 : down;
+    const down = this.shapeHeight() + this.labelHeight() + 5, up = flat ? this.shapeHeight() + 5 : down;
     const tall = Math.max(0, height - up - down);
     const across = Math.min(width / 2 - side, Math.max(tall * 1.05, 2.6 * this.radius + side));
-    const places = this.past.nodes.map(() => null);
+    const places = this.timeline.nodes.map(() => null);
     present.forEach((node, at) => {
       const [x, y] = count === 1 ? [0, 0] : points[at];
       places[node] = [width / 2 + across * x, up + (flat ? tall / 2 : ((y - low) * tall) / (high - low)), !flat && y < -0.05];
@@ -120,9 +120,9 @@ class Ring {
     return places;
   }
 
-  /* The boxes that a member's shape and words take. */
+  /* Return the bounding boxes of a member's shape and labels. */
   boxes([x, y, above]) {
-    const wide = this.wide(), shape = this.shapeHeight(), high = this.wordsHeight();
+    const wide = this.wide(), shape = this.shapeHeight(), high = this.labelHeight();
     return [
       { x: x - shape, y: y - shape, w: 2 * shape, h: 2 * shape },
       { x: x - wide / 2, y: above ? y - shape - high : y + shape, w: wide, h: high },
@@ -142,13 +142,13 @@ class Ring {
     made.group.setAttribute("transform", `translate(${place[0].toFixed(1)} ${place[1].toFixed(1)})`);
     for (const [name, factor] of [["halo", 1.37], ["clock-back", 1.25], ["clock", 1.25]]) made[name].setAttribute("r", r * factor);
     for (const name of ["clock-back", "clock"]) made[name].style.strokeWidth = Math.max(2.5, r * 0.075);
-    const big = Math.min(r * (this.slim() ? 0.8 : 0.52), (1.7 * r * 20) / Math.max(20, measure(this.past.nodes[0][0], 20, 700)));
+    const big = Math.min(r * (this.slim() ? 0.8 : 0.52), (1.7 * r * 20) / Math.max(20, measure(this.timeline.nodes[0][0], 20, 700)));
     made.name.style.fontSize = `${big}px`;
     made.name.setAttribute("y", this.slim() ? big * 0.36 : r * 0.06);
     made.term.style.display = this.slim() ? "none" : "";
     made.term.style.fontSize = `${Math.max(8.5, r * 0.27)}px`;
     made.term.setAttribute("y", r * 0.44);
-    const top = place[2] ? -this.shapeHeight() - this.wordsHeight() : this.shapeHeight();
+    const top = place[2] ? -this.shapeHeight() - this.labelHeight() : this.shapeHeight();
     for (const [name, y, scale] of [["role", top + 1.2 * size, 1.08], ["more", top + 2.45 * size, 0.9]]) {
       made[name].setAttribute("y", y);
       made[name].style.fontSize = `${size * scale}px`;
@@ -159,32 +159,32 @@ class Ring {
   draw(state, current, index) {
     this.layout(state);
     state.forEach((node, place) => this.drawMember(this.nodes[place], node, current.node === place));
-    const cut = new Set(this.past.cutAt(index).map(String));
+    const cut = new Set(this.timeline.cutAt(index).map(String));
     for (const { one, two, group } of this.pairs) group.setAttribute("class", `link${cut.has(`${one},${two}`) ? " cut" : ""}`);
   }
 
   drawMember(made, node, active) {
     made.group.setAttribute("class", `node ${node.up ? `role-${node.role} seat-${node.seat}` : "down"}${active ? " active" : ""}`);
-    Object.assign(made.group.dataset, { role: node.up ? ROLES[node.role] : "down", term: node.term, commit: node.commit, last: node.last, seat: SEATS[node.seat], joint: node.joint });
+    Object.assign(made.group.dataset, { role: node.up ? ROLES[node.role] : "down", term: node.term, commit: node.commit, last: node.last, seat: MEMBERSHIP[node.seat], joint: node.joint });
     made.shape.setAttribute("d", shapeOf(node, this.radius || 50));
     made.crown.setAttribute("d", node.up && node.role === 3 ? CROWN : "");
-    made.term.textContent = say(["term {0}", node.term]);
-    made.role.textContent = say(node.up ? ROLES[node.role] : node.born ? "✕ down" : "not started");
-    const vote = node.vote >= 0 ? ["voted {0}", this.past.nodes[node.vote][0]] : "no vote";
-    made.more.textContent = node.born ? say(this.slim() ? ["term {0}", node.term] : vote) : "";
+    made.term.textContent = translate(["term {0}", node.term]);
+    made.role.textContent = translate(node.up ? ROLES[node.role] : node.started ? "✕ down" : "not started");
+    const vote = node.vote >= 0 ? ["voted {0}", this.timeline.nodes[node.vote][0]] : "no vote";
+    made.more.textContent = node.started ? translate(this.slim() ? ["term {0}", node.term] : vote) : "";
     this.badge(made, node);
     const around = 2 * Math.PI * 1.25 * this.radius, [elapsed, timeout] = node.clock;
     made.clock.style.display = elapsed ? "" : "none";
     made.clock.setAttribute("stroke-dasharray", `${timeout ? Math.min(1, elapsed / timeout) * around : 0} ${around}`);
   }
 
-  /* What the configuration makes of a member, where it is more than a plain voter. */
+  /* Show the membership status of a member that is not a plain voter. */
   badge({ badge, above }, node) {
-    const word = !node.up ? "" : [node.joint ? "joint" : "", node.joint ? "learner, joint" : "learner", "no member"][node.seat];
+    const word = !node.up ? "" : [node.joint ? "joint" : "", node.joint ? "learner, joint" : "learner", "non-member"][node.seat];
     const [rect, text] = badge.children, size = this.size * 0.82;
     badge.style.display = word ? "" : "none";
-    badge.setAttribute("class", `badge ${node.joint ? "joint" : SEATS[node.seat]}`);
-    text.textContent = say(word);
+    badge.setAttribute("class", `badge ${node.joint ? "joint" : MEMBERSHIP[node.seat]}`);
+    text.textContent = translate(word);
     const wide = measure(text.textContent, size) + size * 1.2, y = 1.16 * this.radius * (above ? 1 : -1);
     for (const [name, value] of Object.entries({ x: -wide / 2, y: y - size * 0.8, width: wide, height: 1.6 * size, rx: 0.8 * size })) rect.setAttribute(name, value);
     for (const [name, value] of Object.entries({ y: y + size * 0.36, "font-size": size })) text.setAttribute(name, value);

@@ -1,4 +1,4 @@
-/* The player waits deflated in the page; it is unpacked when somebody wants to see a step. */
+/* The player is embedded in deflated form and unpacked on the first click on a step. */
 const packed = document.getElementById("deflated").textContent, dialog = document.getElementById("player");
 const frame = dialog.querySelector("iframe");
 let address = "";

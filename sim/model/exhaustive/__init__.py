@@ -1,1 +1,1 @@
-"""Every interleaving of a small scope: a breadth-first search with state hashing and symmetry."""
+"""Explicit-state model checking of a small scope: BFS with state hashing and symmetry reduction."""

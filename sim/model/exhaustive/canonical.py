@@ -1,4 +1,4 @@
-"""The canonical form of a global state: of all that differ by a renaming of nodes, always the same one."""
+"""Symmetry reduction: map all global states that differ only by node IDs to one canonical state."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ State = tuple[int, ...]  # budget, history, cells
 
 
 class Canonicalizer:
-    """Renames states: nodes are ordered by their cells' families; where these tie the least wins."""
+    """Sorts nodes by their cells' symmetry classes, and breaks ties by choosing the smallest state."""
 
     def __init__(self, cells: NodeStates) -> None:
         tables = cells.tables
         self._cells = cells
         self._tables = tables
         self._free = [node - 1 for node in tables.free]
-        # Who stands where: the renaming that brings the node at free position order[k] to the k-th one.
+        # For each order, the renaming that moves the node at free position order[k] to position k.
         self._places = {
             tuple([tables.renamings[tables.inverse[place]][node] - 1 for node in tables.free]): place
             for place in range(tables.count)
         }
-        self._origins = [  # by renaming: from which position the cell of each position comes
+        self._origins = [  # by renaming: the source position of each cell
             tuple([tables.renamings[tables.inverse[place]][node] - 1 for node in range(1, tables.size + 1)])
             for place in range(tables.count)
         ]
@@ -32,7 +32,7 @@ class Canonicalizer:
         self._three = self._by_comparisons() if tables.count == 6 else []
 
     def _by_comparisons(self) -> list[int]:
-        """For three nodes: the renaming by which of them are in order: first two, last two, outer two."""
+        """Return renamings for three nodes, indexed by the comparisons of the first, last and outer pairs."""
         known = [0] * 8
         for ranks in permutations(range(3)):
             one, two, three = ranks
@@ -41,7 +41,7 @@ class Canonicalizer:
         return known
 
     def canonical(self, budget: int, history: int, cells: list[int]) -> tuple[int, State]:
-        """The renaming that was needed, and the canonical state."""
+        """Return the renaming applied and the canonical state."""
         if len(self._places) == 1:
             return 0, (budget, history, *cells)
         families = self._cells.families

@@ -1,9 +1,9 @@
-"""A run in which every message that arrives has been sent.
+"""Concretize an abstract run, so that every delivered message was actually sent.
 
-The search takes some deliveries for granted: those that change nothing and only bring an answer, or whose
-answer is always the same. And of several messages that mean the same to their receiver it names but one. A
-run that somebody is to read, or that is to be replayed, needs them as they are. So the run is followed once
-more, all such answers are given as soon as they can be, and those that are needed later become moves.
+The search elides deliveries that change no state and only produce a response, or whose response is constant.
+It also represents messages that are equivalent for their receiver by a single one. Reading or replaying a run
+requires the real messages. This module re-executes the run, generates all elided responses eagerly, and
+inserts a move for each one that is used later.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ["explicit", "first_config"]
 
 
 def first_config(scope: Scope, node: int) -> Config:
-    """The settings of one of the scope's nodes."""
+    """Return the configuration of one node of the scope."""
     voters = tuple(range(1, scope.nodes + 1))
     return Config(
         node_id=node,
@@ -35,10 +35,10 @@ def first_config(scope: Scope, node: int) -> Config:
 
 
 def explicit(scope: Scope, moves: Sequence[Move]) -> tuple[Move, ...]:
-    """``moves`` with the deliveries that the search took for granted.
+    """Return ``moves`` with the elided deliveries inserted.
 
     Raises:
-        ValueError: a move cannot happen, or a message arrives that nobody can have sent.
+        ValueError: A move is not enabled, or delivers a message that cannot have been sent.
     """
     run = _Run(scope)
     followed = [run.follow(place, move) for place, move in enumerate(moves)]
@@ -54,17 +54,17 @@ class _Run:
         self.scope = scope
         size = scope.nodes + scope.joining
         self.nodes = {node: born(first_config(scope, node)) for node in range(1, size + 1)}
-        #: Whence each message is: None: a move sent it; else an answer to a delivery after the move there.
+        #: Each message's origin: None if a move sent it, otherwise (move index, elided delivery).
         self.sources: dict[Message, tuple[int, Move] | None] = {}
         self.needed: list[tuple[int, Move]] = []
 
     def follow(self, place: int, move: Move) -> Move:
-        """Carry a move out; the same move, with the message that really arrives."""
+        """Execute a move and return it with the concrete message."""
         if move.message is not None:
             move = replace(move, message=self._sent(move, move.message))
         outcome = self._outcome(move)
         if outcome is None:
-            raise ValueError(f"need a run of this core, got one in which this cannot happen: {move}")
+            raise ValueError(f"move is not enabled in this core: {move}")
         self.nodes[move.node] = outcome.local
         for message in outcome.sent:
             self.sources.setdefault(message, None)
@@ -76,7 +76,7 @@ class _Run:
         return next((each for each in found if each.how == move.how), None)
 
     def _answer(self, place: int, messages: Sequence[Message]) -> None:
-        """Give all the answers to ``messages`` that change nothing at who gives them."""
+        """Generate all responses to ``messages`` that leave the responder unchanged."""
         while messages:
             fresh = []
             for message in messages:
@@ -94,7 +94,9 @@ class _Run:
             messages = fresh
 
     def _sent(self, move: Move, message: Message) -> Message:
-        """The message under way that does what ``message`` would do; what it needs becomes needed."""
+        """Return a sent message equivalent to ``message``, and mark the deliveries it depends on as
+        needed.
+        """
         found: Message | None = message
         if message not in self.sources:
             wanted = _deed(self._outcome(move))
@@ -125,11 +127,11 @@ class _Run:
 
 
 def _leaves(local: NodeModel, outcome: StepResult) -> bool:
-    """Whether the outcome leaves the node as it was."""
+    """Return whether the outcome leaves the node unchanged."""
     unseen = outcome.fact is None and outcome.broken is None
     return unseen and digest_of(outcome.local) == digest_of(local)
 
 
 def _deed(outcome: StepResult | None) -> object:
-    """What an outcome comes to, for comparisons."""
+    """Return a comparison key for an outcome."""
     return None if outcome is None else (digest_of(outcome.local), outcome.sent, outcome.broken)

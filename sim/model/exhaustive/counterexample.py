@@ -1,8 +1,8 @@
-"""From the labels of a search to a run of real nodes: moves in words, and a trace for the player.
+"""Turn the labels of a search into a concrete counterexample: a list of moves and a trace.
 
-A search calls the nodes of each state by the names they have in its canonical form, so following a run means
-to keep track of who is who. The run itself goes through the shipped core as it is, with its timers: it is a
-trace like any other, and the violation is judged again on it.
+The search names nodes as in each state's canonical form, so reconstructing a run requires composing the
+renamings. The run is then replayed on the unreduced core, including its timers, which yields an ordinary
+trace and confirms the violation.
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ from .search import Finding, Search
 
 __all__ = ["Replayed", "moves_of", "replay_moves"]
 
-_MOVE_NS = 1_000_000  # between two moves of a trace, in a world that has no clock
+_MOVE_NS = 1_000_000  # trace time between two moves; the model has no clock
 
 
 def moves_of(search: Search, finding: Finding) -> tuple[Move, ...]:
-    """The run that the labels of ``search``'s finding stand for, every node by one name throughout.
+    """Return the moves of a finding, with consistent node IDs.
 
-    With the answers that the search takes for granted (see ``explicit``): more than the labels.
+    The result includes the deliveries that the search elided (see ``explicit``), so it may be longer than the
+    list of labels.
     """
     tables = search.tables
-    known, state = 0, search.first()  # at first all nodes are alike: any naming will do
+    known, state = 0, search.first()  # all nodes are initially symmetric, so any naming works
     moves = []
     for place, label in enumerate(finding.labels):
         kind, how, twice = Kind(label & 15), IoMode(label >> 4 & 7), bool(label & 1 << 7)
@@ -56,12 +57,12 @@ def moves_of(search: Search, finding: Finding) -> tuple[Move, ...]:
 
 
 class Replayed(msgspec.Struct, frozen=True):
-    """What a run of moves came to; ``rule`` is "" when nothing broke."""
+    """The result of replaying moves. ``rule`` is "" if there was no violation."""
 
     rule: str
     text: str
     trace: bytes
-    digests: tuple[bytes, ...]  # of the trace, move by move: two replays of one run agree in all of them
+    digests: tuple[bytes, ...]  # one per move; identical for two replays of the same run
 
 
 class _Cluster:
@@ -75,7 +76,7 @@ class _Cluster:
         self.chunks = [self.encoder.begin(header)]
         self.now_ns = 0
         self.nodes: dict[int, NodeModel] = {}
-        self.sent: dict[Message, Message] = {}  # as the search knows it -> as it is
+        self.sent: dict[Message, Message] = {}  # abstract message -> concrete message
         for node in range(1, size + 1):
             config = first_config(scope, node)
             state = restart(config, HardState())
@@ -87,7 +88,7 @@ class _Cluster:
             self.chunks.append(self.encoder.record(self.now_ns, event, effects, state))
 
     def move(self, move: Move) -> None:
-        """Raises ``Violation`` when the move breaks a rule."""
+        """Execute a move. Raise ``Violation`` if it violates a rule."""
         self.now_ns += _MOVE_NS
         kind = "crash" if move.how in (IoMode.LOST, IoMode.TORN) else "client"
         if kind == "crash" or move.kind != Kind.DELIVER:
@@ -103,7 +104,7 @@ class _Cluster:
         self.record(steps)
         outcome = next((each for each in found if each.how == move.how), None)
         if outcome is None:
-            raise ValueError(f"need a run of this core, got one in which this cannot happen: {move}")
+            raise ValueError(f"move is not enabled in this core: {move}")
         self.nodes[move.node] = outcome.local
         self.sent |= {silent(message): message for message in outcome.sent}
         if outcome.broken is not None:
@@ -111,7 +112,7 @@ class _Cluster:
         self.judge(move.node, outcome)
 
     def judge(self, moved: int, outcome: StepResult) -> None:
-        """Compare what a move has shown with the past; raises ``Violation`` when they differ."""
+        """Check a move's observation against the history and the other nodes, or raise ``Violation``."""
         fact = outcome.fact
         if fact is None:
             return
@@ -119,19 +120,19 @@ class _Cluster:
         mine = self.nodes[moved].state
         for node, other in self.nodes.items():
             if fact.log_changed and node != moved and not logs_agree(mine.log, other.state.log):
-                story = f"nodes {moved} and {node} hold an entry of one term after others"
+                story = f"nodes {moved} and {node} share an entry but differ before it"
                 raise Violation("log matching", story)
         for peer, match_index in fact.matches:
             if not match_is_true(mine, self.nodes[peer].state, match_index):
-                story = f"leader {moved} believes that node {peer} holds its log up to {match_index}"
+                story = f"leader {moved} has an incorrect match index {match_index} for node {peer}"
                 raise Violation("match index", story)
 
 
 def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Replayed:
-    """Carry out ``moves`` on nodes of the core as it is now, and record them.
+    """Replay ``moves`` on the current core and record a trace.
 
     Raises:
-        ValueError: the core does not behave so; e.g. a bug that the run needs is not planted.
+        ValueError: A move is not enabled, e.g. because the run depends on a bug that is not planted.
     """
     cluster = _Cluster(scope, comment)
     digests = []

@@ -1,9 +1,9 @@
-"""Small numbers for nodes, messages and histories, and what each event makes of each of them.
+"""Intern node states, messages and histories as small integers, and memoize their transitions.
 
-Millions of global states are made of a few thousand nodes' states and messages. Each of those gets a number
-once, the pure core is asked once for each pair of them, and a global state is a tuple of numbers. Nodes that
-differ by a renaming of ids share one representative: the number of a node is that of its class, times the
-number of renamings, plus the renaming that leads from the representative to it.
+Millions of global states are composed of a few thousand node states and messages. Each is numbered once, the
+core is stepped once per (node state, message) pair, and a global state is a tuple of numbers. Node states
+that differ only by a renaming of IDs form a class with one representative. A node state's number is class *
+number of renamings + the renaming from the representative to it.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from .symmetry import Renaming, rename
 
 __all__ = ["Broken", "Effect", "Interner", "is_echo"]
 
-#: how, number of the node afterwards, messages sent, fact or None, rule and story of a violation or None
+#: (I/O mode, next node state, messages sent, observation or -1, violation or None)
 Effect = tuple[IoMode, int, tuple[int, ...], int, "Broken | None"]
 Broken = tuple[str, str]
 
 
 class Interner:
-    """All that is known so far about the scope's nodes and messages. Every list is by number."""
+    """The node states, messages and histories found so far. All lists are indexed by number."""
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
@@ -61,7 +61,7 @@ class Interner:
         self.inverse = [row.index(0) for row in zip(*self.after, strict=True)]
         self._maps: list[Renaming] = [dict(enumerate(image)) for image in self.renamings]
         self._representatives: list[NodeModel] = []
-        self._normal: list[tuple[int, ...]] = []  # by class: the least renaming with the same result
+        self._normal: list[tuple[int, ...]] = []  # by class: the smallest equivalent renaming
         self._node_numbers: dict[bytes, int] = {}
         self._locals: dict[int, NodeModel] = {}
         self.kinds: dict[int, tuple[Kind, ...]] = {}
@@ -82,17 +82,18 @@ class Interner:
         self._dead: dict[tuple[int, int, bool], bool] = {}
         self._normal_messages: dict[tuple[int, int], int] = {}
         self._echoes: dict[tuple[int, int], tuple[int, ...]] = {}
-        self._answers: dict[tuple[int, int, bool], tuple[int, ...] | None] = {}  # after a mark
+        # tuples start with a -1 marker
+        self._answers: dict[tuple[int, int, bool], tuple[int, ...] | None] = {}
 
     # --- numbers ---------------------------------------------------------------------------------------
 
     def start(self) -> tuple[int, ...]:
-        """The numbers of all nodes before anything has happened."""
+        """Return the numbers of the initial node states."""
         nodes = range(1, self.size + 1)
         return tuple([self.node_number(born(first_config(self.scope, node))) for node in nodes])
 
     def node_number(self, local: NodeModel) -> int:
-        """The number of a node's state; a new class is entered with all its renamings."""
+        """Intern a node state, with all renamings if its class is new, and return its number."""
         key = digest_of(local)
         found = self._node_numbers.get(key)
         if found is not None:
@@ -110,7 +111,7 @@ class Interner:
         return family * self.count
 
     def node(self, number: int) -> NodeModel:
-        """The state with that number."""
+        """Return the node state with this number."""
         found = self._locals.get(number)
         if found is None:
             family, place = divmod(number, self.count)
@@ -119,12 +120,12 @@ class Interner:
         return found
 
     def renamed_node(self, place: int, number: int) -> int:
-        """The number of a node's state under the renaming ``place``."""
+        """Return the number of a node state under the renaming ``place``."""
         family, own = divmod(number, self.count)
         return family * self.count + self._normal[family][self.after[place][own]]
 
     def message_number(self, message: Message) -> int:
-        """The number of a message; entered with all its renamings."""
+        """Intern a message with all its renamings and return its number."""
         found = self._message_numbers.get(message)
         if found is not None:
             return found
@@ -144,7 +145,7 @@ class Interner:
         return self._message_numbers[message]
 
     def fact_number(self, fact: Observation | None) -> int:
-        """The number of a fact, -1 for none."""
+        """Intern an observation and return its number, or -1 for None."""
         if fact is None:
             return -1
         number = self._fact_numbers.setdefault(fact, len(self.facts))
@@ -153,7 +154,7 @@ class Interner:
         return number
 
     def history_number(self, history: History) -> int:
-        """The number of a history."""
+        """Intern a history and return its number."""
         number = self._history_numbers.setdefault(history, len(self.histories))
         if number == len(self.histories):
             self.histories.append(history)
@@ -161,13 +162,13 @@ class Interner:
 
     @property
     def classes(self) -> int:
-        """How many nodes' states there are, but for renamings."""
+        """The number of distinct node states up to renaming."""
         return len(self._representatives)
 
-    # --- what follows from what ------------------------------------------------------------------------
+    # --- transitions -----------------------------------------------------------------------------------
 
     def position(self, number: int) -> int:
-        """Where the node stands, from 0."""
+        """Return the node's 0-based position."""
         return self.node(number).config.node_id - 1
 
     def possible(self, number: int) -> tuple[Kind, ...]:
@@ -178,7 +179,7 @@ class Interner:
         return kinds
 
     def effects(self, node: int, kind: Kind, argument: int) -> tuple[Effect, ...]:
-        """What an event makes of a node. ``argument``: of a delivery the message, else a number or node."""
+        """Return the possible effects of an event. ``argument`` is a message, a counter or a node ID."""
         key = (node, kind, argument)
         found = self._effects.get(key)
         if found is None:
@@ -186,12 +187,12 @@ class Interner:
         return found
 
     def move(self, node: int, kind: Kind, argument: int) -> Move:
-        """The event as a move. ``argument`` as of ``effects``."""
+        """Return the event as a move. ``argument`` is as for ``effects``."""
         message = self.messages[argument] if kind == Kind.DELIVER else None
         return Move(kind, self.node(node).config.node_id, message, number=0 if message else argument)
 
     def _work_out(self, node: int, kind: Kind, argument: int) -> Iterable[Effect]:
-        """Ask for the representative, and rename the answer."""
+        """Compute the effects on the class representative and rename them."""
         family, place = divmod(node, self.count)
         back = self.inverse[place]
         if kind == Kind.DELIVER:
@@ -214,14 +215,14 @@ class Interner:
             yield outcome.how, after, tuple([column[number] for number in sent]), fact, outcome.broken
 
     def without_hint(self, number: int) -> int:
-        """The same node where crashes are used up."""
+        """Return the node state without its commit hint, for use once the crash budget is exhausted."""
         found = self._plain.get(number)
         if found is None:
             found = self._plain[number] = self.node_number(without_hint(self.node(number)))
         return found
 
     def remembered(self, history: int, fact: int) -> int | Broken:
-        """The history after a fact, or what the fact breaks."""
+        """Return the history after an observation, or the violation that it causes."""
         key = (history, fact)
         found = self._remembered.get(key)
         if found is None:
@@ -233,11 +234,11 @@ class Interner:
         return found
 
     def with_read(self, history: int, context: int) -> int:
-        """The history after a read was asked."""
+        """Return the history after a read request."""
         return self.history_number(with_read(self.histories[history], context))
 
     def renamed_history(self, place: int, history: int) -> int:
-        """The number of a history under the renaming ``place``."""
+        """Return the number of a history under the renaming ``place``."""
         key = (place, history)
         found = self._renamed_histories.get(key)
         if found is None:
@@ -246,19 +247,19 @@ class Interner:
         return found
 
     def compare(self, fact: int, moved: int, nodes: tuple[int, ...]) -> Broken | None:
-        """Compare the node that showed ``fact`` (at position ``moved``) with the others."""
+        """Check the node at position ``moved``, which produced ``fact``, against the other nodes."""
         what = self.facts[fact]
         if what.log_changed:
             for position, other in enumerate(nodes):
                 if position != moved and not self._logs_agree(nodes[moved], other):
-                    story = f"nodes {moved + 1} and {position + 1} hold an entry of one term after others"
+                    story = f"nodes {moved + 1} and {position + 1} share an entry but differ before it"
                     return "log matching", story
         for peer, match_index in what.matches:
             leader, member = self.node(nodes[moved]).state, self.node(nodes[peer - 1]).state
             if not match_is_true(leader, member, match_index):
                 return (
                     "match index",
-                    f"leader {moved + 1} believes that node {peer} holds its log up to {match_index}",
+                    f"leader {moved + 1} has an incorrect match index {match_index} for node {peer}",
                 )
         return None
 
@@ -270,7 +271,7 @@ class Interner:
         return found
 
     def is_dead(self, message: int, node: int, crashes: bool) -> bool:
-        """Whether a reply can never again mean anything to its receiver, whatever happens."""
+        """Return whether a reply can never affect its receiver again."""
         key = (message, node, crashes)
         found = self._dead.get(key)
         if found is None:
@@ -278,7 +279,7 @@ class Interner:
         return found
 
     def normal(self, message: int, node: int) -> int:
-        """A message that means the same to this node, now and ever after; the same one for many."""
+        """Return the representative of the messages that are permanently equivalent for this node."""
         key = (message, node)
         found = self._normal_messages.get(key)
         if found is None:
@@ -310,7 +311,7 @@ class Interner:
         return number
 
     def echoes(self, message: int, node: int) -> tuple[int, ...]:
-        """What a node answers to a message that changes nothing there and costs nothing."""
+        """Return the responses to a message whose delivery changes no state and uses no budget."""
         key = (message, node)
         found = self._echoes.get(key)
         if found is None:
@@ -320,14 +321,14 @@ class Interner:
         return found
 
     def answers(self, message: int, node: int, crashes: bool) -> tuple[int, ...] | None:
-        """What a request comes to that can do nothing more to its receiver; None: it may still do something.
+        """Return the responses to a request that can no longer affect its receiver, or None if it still can.
 
-        In the last term of the scope the answer to a leader of an earlier one, or to a leader whose entries
-        are held and known to be committed as far as it says, is always the same. So the request may be
-        answered at once, whenever it would arrive. Not so a refused vote: it tells what is committed by then.
+        In the scope's last term, the response is constant for a leader of an earlier term, and for a leader
+        whose entries and commit index the receiver already has. Such a request can be processed immediately.
+        A rejected vote does not qualify, because it carries the commit index at the time of delivery.
 
         Args:
-            crashes: whether there may be crashes yet; if not, a notice of what is known is worth nothing.
+            crashes: Whether crashes are still possible. If not, redundant information has no effect.
         """
         key = (message, node, crashes)
         found = self._answers.get(key, ())
@@ -359,7 +360,7 @@ class Interner:
 
 
 def is_echo(effect: Effect, node: int) -> bool:
-    """Whether the effect of a delivery at ``node`` is an answer and nothing else."""
+    """Return whether a delivery at ``node`` has no effect other than a response."""
     how, after, _, fact, broken = effect
     return how == IoMode.DONE and after == node and fact < 0 and broken is None
 
@@ -369,7 +370,7 @@ def _image(free: Renaming, size: int) -> tuple[int, ...]:
 
 
 def _holds(local: NodeModel, request: AppendRequest) -> bool:
-    """Whether the request brings nothing: what a leader's log agrees with in its term will not be cut off."""
+    """Return whether the log already has the request's entries, which this term's leader cannot truncate."""
     log, prev = local.disk, request.prev_log_index
     return (
         request.term == local.hard.current_term
@@ -384,7 +385,7 @@ def _is_dead(message: Message, local: NodeModel, crashes: bool) -> bool:
     if not isinstance(message, VoteReply | AppendReply | HeartbeatReply) or local.pending:
         return False
     if local.state.released_index < local.state.commit_index:
-        return False  # just restarted: whatever arrives lets it apply what it knows to be committed
+        return False  # just restarted: any message makes it apply its committed entries
     if message.term != term:
         pre_vote = isinstance(message, VoteReply) and message.pre_vote
         return message.term < term and not pre_vote
@@ -395,7 +396,7 @@ def _is_dead(message: Message, local: NodeModel, crashes: bool) -> bool:
 
 
 def _is_spent(request: VoteRequest, local: NodeModel) -> bool:
-    """Whether nothing can come of a request for a vote any more but a refusal, always the same one."""
+    """Return whether a vote request can only ever get the same rejection."""
     hard = local.hard
     if request.term < hard.current_term:
         return True
@@ -404,20 +405,20 @@ def _is_spent(request: VoteRequest, local: NodeModel) -> bool:
 
 
 def _without_old_news(request: VoteRequest, local: NodeModel) -> VoteRequest:
-    """The request without what it tells of the commit index, if its receiver will always know as much."""
+    """Clear the request's commit index if the receiver has durably recorded at least as much."""
     if request.commit_index > local.hard.commit_index:
         return request
     return replace(request, commit_index=0, commit_term=0)
 
 
 def _only_tells(reply: VoteReply, local: NodeModel) -> bool:
-    """Whether a refused vote can only tell its receiver what is committed: it matters not who says so."""
+    """Return whether a vote rejection conveys only a commit index, so that its sender is irrelevant."""
     refused = not reply.vote_granted and not reply.pre_vote and reply.term == local.hard.current_term
     return refused and local.state.role != Role.CANDIDATE
 
 
 def _tells(refusal: VoteReply, local: NodeModel, crashes: bool) -> bool:
-    """Whether a refused vote may tell a node that more is committed than it will always know."""
+    """Return whether a vote rejection may raise the receiver's commit index, now or after a crash."""
     if crashes:
         return refusal.commit_index > local.hard.commit_index
     return local.state.leadership is None and refusal.commit_index > local.state.commit_index

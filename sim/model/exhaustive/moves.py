@@ -1,4 +1,4 @@
-"""Which events a node allows, and how a move is carried out on it."""
+"""The enabled events of a node, and the execution of moves."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["carry_out", "possible", "wants"]
 
 
 def possible(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
-    """The events other than deliveries that make sense at this node, whatever the budget."""
+    """Return the events other than deliveries that are enabled at this node, ignoring the budget."""
     state = local.state
     leads = state.role == Role.LEADER
     kinds = []
@@ -37,7 +37,7 @@ def possible(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
 
 
 def wants(kind: Kind) -> str:
-    """The budget that an event of this kind uses up; "" for none."""
+    """Return the name of the budget that this kind of event consumes, or ""."""
     return {
         Kind.PROPOSE: "entries",
         Kind.BEAT: "beats",
@@ -51,7 +51,7 @@ def wants(kind: Kind) -> str:
 def carry_out(
     scope: Scope, local: NodeModel, move: Move, *, steps: Steps | None = None, only: IoMode | None = None
 ) -> list[StepResult]:
-    """All outcomes of ``move`` at ``local`` (``move.how`` is not looked at); see ``local.happen``."""
+    """Return all outcomes of ``move`` at ``local``, ignoring ``move.how``. See ``node_model.happen``."""
     if move.kind == Kind.CRASH:
         return [crashed(local, steps)]
     if move.kind == Kind.SYNC:
@@ -61,7 +61,7 @@ def carry_out(
     events: tuple[Event, ...]
     if move.kind == Kind.CAMPAIGN:
         waits = max(1, local.state.election_timeout - local.state.election_elapsed)
-        if steps is None:  # one tick is enough when the others have passed already
+        if steps is None:  # skip ahead so that a single tick triggers the timeout
             waits = 1
             local = replace(
                 local, state=replace(local.state, election_elapsed=local.state.election_timeout - 1)

@@ -1,11 +1,12 @@
-"""One node as the exhaustive search sees it: core and disk as one value, and what an event makes of it.
+"""The model of one node for exhaustive search: its core and disk as a single value, and its transitions.
 
-Three reductions live here, each of which loses no behaviour that matters:
+Three reductions shrink the state space without losing relevant behavior:
 
-- Timers are gone. That a timeout passes is a move of its own, so whatever only counts ticks is kept at 0.
-- Writes are done, and entries applied, within the move that asked for it, or else the power fails during the
-  write (a crash of the budget), or the write is slow, or the state machine stands still (budgets, too).
-- A crashed node restarts at once: being down is not receiving messages, and those may always stay under way.
+- Timers are abstracted. A timeout is a move, so tick counters are fixed at 0.
+- Writes and applies complete within the move that causes them, unless the move spends budget on a crash
+  during the write, a slow write or a state machine stall.
+- A crashed node restarts immediately. Downtime is equivalent to not receiving messages, which may always stay
+  in flight.
 """
 
 from __future__ import annotations
@@ -57,45 +58,45 @@ __all__ = [
 ]
 
 _LEADER = int(Role.LEADER)
-Steps = list[tuple[Event | None, Effects, RaftState]]  # what was stepped, for a trace; event None: a new life
+Steps = list[tuple[Event | None, Effects, RaftState]]  # for traces; event None means a restart
 _Write = tuple[HardState | None, tuple[Entry, ...]]
 
 
 class NodeModel(msgspec.Struct, frozen=True, gc=False):
-    """One node. ``pending`` and ``held`` are empty unless a slow write is under way."""
+    """One node. ``pending`` and ``held`` are empty unless a slow write is in flight."""
 
     config: Config
     state: RaftState
     hard: HardState
     disk: Log  # durable entries
     pending: tuple[_Write, ...] = ()
-    held: tuple[Message, ...] = ()  # what may be sent once ``pending`` is durable
+    held: tuple[Message, ...] = ()  # messages to send once ``pending`` is durable
     stalled: bool = False
 
 
 class StepResult(msgspec.Struct, frozen=True, gc=False):
-    """What one event can make of a node."""
+    """One possible outcome of an event at a node."""
 
     how: IoMode
     local: NodeModel
     sent: tuple[Message, ...]
     fact: Observation | None
-    broken: tuple[str, str] | None = None  # rule and story of a violation seen at this node alone
+    broken: tuple[str, str] | None = None  # rule and description of a node-local violation
 
 
 def born(config: Config) -> NodeModel:
-    """A node that starts for the first time."""
+    """Return a node's initial state."""
     return NodeModel(config, _plain(restart(config, HardState())), HardState(), empty_log())
 
 
 def digest_of(local: NodeModel) -> bytes:
-    """Equal for two nodes that will always behave alike."""
+    """Return a digest that is equal for nodes with identical future behavior."""
     parts = (local.hard, local.disk.digest(), local.pending, local.held, local.stalled)
     return state_digest(local.state) + msgspec.msgpack.encode(parts)
 
 
 def _plain(state: RaftState) -> RaftState:
-    """``state`` without what only counts time or keeps the order of what has none."""
+    """Normalize ``state`` by resetting timers and sorting unordered fields."""
     leadership = state.leadership
     if leadership is not None:
         progress = tuple([replace(peer, active=True) for peer in leadership.progress])
@@ -113,12 +114,12 @@ def _plain(state: RaftState) -> RaftState:
 
 
 def without_hint(local: NodeModel) -> NodeModel:
-    """A node that will not crash any more: its durable commit hint does not matter."""
+    """Clear the durable commit hint, which is irrelevant for a node that will not crash again."""
     return replace(local, hard=replace(local.hard, commit_index=0))
 
 
 def silent(message: Message) -> Message:
-    """The message without the rule that refused, if it is a refusal."""
+    """Return the message without its rejection reason."""
     if isinstance(message, VoteReply | AppendReply) and message.refusal:
         return replace(message, refusal="")
     return message
@@ -141,7 +142,7 @@ class _Run:
             after, effects = step(state, event)
         except Corruption as error:
             raise Violation("corruption", f"node {state.config.node_id}: {error}") from error
-        except Exception as error:  # whatever the core raises is a finding, not a failure of ours
+        except Exception as error:  # any exception from the core is a violation
             story = f"node {state.config.node_id} at {event}: {type(error).__name__}: {error}"
             raise Violation("core failed", story) from error
         _check_step(state, after, effects)
@@ -158,7 +159,7 @@ class _Run:
         self.sent += messages
 
     def queue(self, effects: Effects) -> None:
-        """The duties wait behind a slow write."""
+        """Queue the effects behind a slow write."""
         local = self.local
         pending = local.pending
         if effects.hard_state is not None or effects.entries:
@@ -166,7 +167,7 @@ class _Run:
         self.local = replace(local, pending=pending, held=local.held + effects.send_after_persist)
 
     def write(self, effects: Effects) -> None:
-        """The duties are done at once."""
+        """Persist the effects immediately and send the dependent messages."""
         self.local = _written(self.local, effects.hard_state, effects.entries)
         self.send(effects.send_after_persist)
         if effects.entries:
@@ -174,7 +175,7 @@ class _Run:
             self.settle(self.step(Persisted(last.index, last.term, self.local.state.current_term)))
 
     def settle(self, effects: Effects) -> None:
-        """Do all that ``effects`` ask for, and what follows from it."""
+        """Execute ``effects`` and all effects that result from them."""
         self.send(effects.send)
         if self.local.pending:
             self.queue(effects)
@@ -189,7 +190,7 @@ class _Run:
             state = self.local.state
 
     def told(self) -> tuple[Message, ...]:
-        """What has been sent; without a trace the rules of refusals, which nobody acts on, are left out."""
+        """Return the sent messages. Rejection reasons have no effect and are stripped unless tracing."""
         if self.steps is not None:
             return tuple(self.sent)
         return tuple([silent(message) for message in self.sent])
@@ -202,7 +203,7 @@ class _Run:
         return StepResult(how, local, self.told(), fact, story)
 
     def died(self, how: IoMode, hard: HardState, disk: Log) -> StepResult:
-        """The outcome when the power fails now."""
+        """Return the outcome of a crash at this point."""
         config = self.before.config
         try:
             state = restart(config, hard, disk.entries(1, disk.last_index))
@@ -232,11 +233,11 @@ def happen(
     steps: Steps | None = None,
     only: IoMode | None = None,
 ) -> list[StepResult]:
-    """All that can become of ``local`` when ``events`` happen to it, one for each way the disk may answer.
+    """Apply ``events`` to ``local`` and return one outcome per possible I/O mode.
 
     Args:
-        steps: filled with each step taken, and states are kept as they are; only with ``only``.
-        only: the one outcome wanted.
+        steps: If given, receives each step, and states are not normalized. Requires ``only``.
+        only: Return only the outcome with this mode.
     """
     found: list[StepResult] = []
     run = _Run(local, strict, steps)
@@ -302,12 +303,12 @@ def _failed_writes(run: _Run, effects: Effects, only: IoMode | None) -> list[Ste
 
 
 def crashed(local: NodeModel, steps: Steps | None = None) -> StepResult:
-    """The power fails between two events; what waits for the disk is lost."""
+    """Crash and restart between two events, losing pending writes."""
     return _Run(local, False, steps).died(IoMode.LOST, local.hard, local.disk)
 
 
 def sync(local: NodeModel, strict: bool = True, steps: Steps | None = None) -> StepResult:
-    """The slow write, and what gathered behind it, is durable."""
+    """Complete the slow write and the writes queued behind it."""
     run = _Run(local, strict, steps)
     last: Entry | None = None
     for hard, entries in local.pending:
@@ -324,7 +325,7 @@ def sync(local: NodeModel, strict: bool = True, steps: Steps | None = None) -> S
 
 
 def resume(local: NodeModel, strict: bool = True, steps: Steps | None = None) -> StepResult:
-    """The state machine goes on."""
+    """Resume a stalled state machine."""
     run = _Run(local, strict, steps)
     run.local = replace(local, stalled=False)
     try:
@@ -335,12 +336,12 @@ def resume(local: NodeModel, strict: bool = True, steps: Steps | None = None) ->
 
 
 def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
-    """What one node alone can break."""
+    """Check the node-local invariants."""
     node = after.config.node_id
     if after.current_term < before.current_term:
-        raise Violation("term", f"node {node} fell from {before.current_term} to {after.current_term}")
+        raise Violation("term", f"node {node} regressed from {before.current_term} to {after.current_term}")
     if after.commit_index < before.commit_index:
-        story = f"node {node} fell from {before.commit_index} to {after.commit_index}"
+        story = f"node {node} regressed from {before.commit_index} to {after.commit_index}"
         raise Violation("commit index", story)
     if after.commit_index > after.log.last_index:
         story = f"node {node} committed {after.commit_index} of {after.log.last_index} entries"
@@ -356,21 +357,21 @@ def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
 
 
 def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
-    """It follows from the log alone, and each one from the one before without a gap between their quorums."""
+    """Check that the configuration follows from the log and that consecutive quorums intersect."""
     configuration = configuration_of(state.config.voters)
     for entry in state.log.entries(1, meta.index):
         if entry.kind:
             before, configuration = configuration, after_change(configuration, entry)
             if not quorums_meet(before, configuration):
-                story = f"{before} and {configuration}, made by entry {entry.index}, decide apart"
+                story = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
                 raise Violation("joint safety", story)
     if meta_of(configuration, meta.index, meta.term) != meta:
-        story = f"node {state.config.node_id} comes to {meta} where its log makes {configuration}"
+        story = f"node {state.config.node_id} derived {meta}, but its log gives {configuration}"
         raise Violation("configuration", story)
 
 
 def _check_promise(local: NodeModel, message: Message) -> None:
-    """A vote or an acknowledgement leaves: what it promises must be on the disk."""
+    """Check that an outgoing vote or acknowledgment is backed by durable state."""
     hard = local.hard
     if type(message) is VoteReply and message.vote_granted and not message.pre_vote:
         voted = hard.current_term == message.term and hard.voted_for == message.to
@@ -385,8 +386,8 @@ def _check_promise(local: NodeModel, message: Message) -> None:
 
 
 def _is_durable(local: NodeModel, reply: AppendReply) -> bool:
-    """Whether the disk holds what is acknowledged: not some log of that length, but that very one."""
+    """Return whether the disk has the acknowledged entries, not merely a log of that length."""
     index = reply.match_index
-    if local.state.current_term != reply.term:  # the log in memory is not that one any more
+    if local.state.current_term != reply.term:  # the in-memory log has changed since the acknowledgment
         return local.disk.last_index >= index
     return local.disk.term_at(index) == local.state.log.term_at(index)

@@ -1,17 +1,17 @@
-"""Cells: a node together with the messages under way to it, as one number.
+"""Cells: a node state together with its in-flight incoming messages, interned as one number.
 
-Whatever happens next happens to one node, and depends on that node, on what is under way to it, and on what
-is left of the budget; nothing else. So a global state is a handful of cells, all that can follow from a cell
-is worked out once (``steps``), and a transition is a few look-ups.
+Every transition happens at one node and depends only on that node, its inbox and the remaining budget. A
+global state is therefore a few cells, each cell's transitions are computed once (``steps``), and a global
+transition takes a few lookups.
 
-What is not searched, because another run that is searched shows the same:
+These cases are pruned because another explored run subsumes them:
 
-- Losing a message: it may stay under way for ever.
-- A delivery that changes nothing and sends nothing: not delivering is as good.
-- Replies that their receiver can never use again: they are taken off the wire.
-- Where messages last, a second copy: one that stays can arrive as often as two. And when to answer a message
-  that changes nothing: a reply may stay under way for as long as one likes, so it is sent at once
-  (``Interner.echoes``). What can happen only grows with what is under way.
+- Message loss: a message may stay in flight forever.
+- A delivery that changes and sends nothing: it is equivalent to no delivery.
+- Replies that their receiver can never use: they are removed from the inbox.
+- With persistent messages, duplicates: one copy can be delivered any number of times.
+- With persistent messages, the timing of a response that changes no state: it is sent immediately
+  (``Interner.echoes``), because more messages in flight can only add behaviors.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from .scope import IoMode, Kind, budget_unit, full_budget
 
 __all__ = ["NodeStates", "Step"]
 
-#: label, budget afterwards, cell afterwards, messages that leave, fact or -1, what is broken or None,
-#: context of the read that is asked or 0
+#: (label, remaining budget, next cell, messages sent, observation or -1, violation or None, read context or
+#: 0)
 Step = tuple[int, int, int, tuple[int, ...], int, "Broken | None", int]
 
 _HOW_COSTS = {
@@ -50,22 +50,22 @@ _MANY_MESSAGES = 1 << 24
 
 
 class NodeStates:
-    """All cells found so far; every list is by the number of a cell."""
+    """All cells found so far. The lists are indexed by cell number."""
 
     def __init__(self, tables: Interner) -> None:
         self.tables = tables
-        self.nodes: list[int] = []  # the number of its node
-        self.families: list[int] = []  # equal for cells that differ by a renaming
+        self.nodes: list[int] = []  # the node state's number
+        self.families: list[int] = []  # symmetry class
         self.renamed: list[list[int]] = [[] for _ in range(tables.count)]  # by renaming
         self._inboxes: list[tuple[int, ...]] = []
         self._numbers: dict[tuple[int, tuple[int, ...]], int] = {}
-        self._count = 0  # of families
+        self._count = 0  # number of symmetry classes
         self._steps: dict[int, dict[int, tuple[Step, ...]]] = {}  # by budget
         self._put: tuple[dict[int, tuple[int, ...]], dict[int, tuple[int, ...]]] = ({}, {})
         self._calm: dict[int, int] = {}
 
     def number(self, node: int, inbox: tuple[int, ...]) -> int:
-        """The number of a node with ``inbox`` (ascending); a new cell is entered with all its renamings."""
+        """Intern a node state and its sorted ``inbox``, with all renamings, and return the cell number."""
         found = self._numbers.get((node, inbox))
         if found is not None:
             return found
@@ -92,7 +92,9 @@ class NodeStates:
         return self._numbers[node, inbox]
 
     def put(self, message: int, cells: list[int], crashes: bool) -> None:
-        """Put a message under way, unless it is dead, or what it comes to if that is settled."""
+        """Add a message to its receiver's inbox. Drop it if it is dead, or send its responses if they are
+        fixed.
+        """
         position = self.tables.receivers[message]
         if position < 0:
             return
@@ -114,7 +116,7 @@ class NodeStates:
     def _settled(
         self, messages: Sequence[int], node: int, inbox: Sequence[int], crashes: bool
     ) -> tuple[tuple[int, ...], list[int]]:
-        """``inbox`` with ``messages``, and the answers of those that need not wait."""
+        """Return ``inbox`` extended with ``messages``, and the responses that can be sent immediately."""
         tables = self.tables
         lasting = tables.scope.lasting
         after = list(inbox)
@@ -135,18 +137,18 @@ class NodeStates:
         return tuple(sorted(after)), answers
 
     def calm(self, cell: int) -> int:
-        """The same cell when there will be no crashes any more."""
+        """Return the equivalent cell once the crash budget is exhausted."""
         found = self._calm.get(cell)
         if found is None:
             node = self.tables.without_hint(self.nodes[cell])
             inbox = self._inboxes[cell]
-            if self.tables.scope.lasting:  # all answers have been given
+            if self.tables.scope.lasting:  # all responses have already been sent
                 inbox, _ = self._settled(inbox, node, (), False)
             found = self._calm[cell] = self.number(node, inbox)
         return found
 
     def steps(self, cell: int, budget: int) -> tuple[Step, ...]:
-        """All that can happen to the node of ``cell``."""
+        """Return all transitions of the node in ``cell``."""
         known = self._steps.setdefault(budget, {})
         found = known.get(cell)
         if found is None:
@@ -171,7 +173,7 @@ class NodeStates:
                     yield from self._step(twice, budget, node, inbox, effect, _DUPLICATES, 0)
 
     def _events(self, cell: int, budget: int) -> Iterator[Step]:
-        """What is no delivery."""
+        """Yield the transitions other than deliveries."""
         tables = self.tables
         node, inbox = self.nodes[cell], self._inboxes[cell]
         position = tables.position(node)
@@ -199,7 +201,7 @@ class NodeStates:
     def _step(
         self, label: int, budget: int, node: int, inbox: tuple[int, ...], effect: Effect, cost: int, read: int
     ) -> Iterator[Step]:
-        """The step that ``effect`` is; nothing when the budget does not allow it."""
+        """Yield the transition for ``effect`` if the budget allows it."""
         how, after, sent, fact, broken = effect
         unit = _HOW_COSTS[how]
         if budget & 15 * unit < unit:

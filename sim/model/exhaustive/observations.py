@@ -1,11 +1,11 @@
-"""What a move shows to the world, and the history that a state must agree with.
+"""Observations of moves, and the history variables that they are checked against.
 
-A state of the search is more than its nodes: who has led and what has been committed stays true although
-nobody may remember it. ``History`` is that memory, and ``remember`` checks each new ``Observation`` against
-it: election safety, leader completeness, state machine safety, and reads that are not too old. Log matching
-and the truth of match indexes compare nodes with each other (``logs_agree``, ``match_is_true``).
+Past elections and commits constrain the future even if no node remembers them, so the global state includes a
+``History``. ``remember`` checks each new ``Observation`` against it for election safety, leader completeness,
+state machine safety and read linearizability. Log matching and match indexes are checked between nodes
+(``logs_agree``, ``match_is_true``).
 
-Source: Ongaro and Ousterhout 2014, figure 3; thesis 6.4 for reads.
+Source: Ongaro and Ousterhout 2014, figure 3; section 6.4 of Ongaro's thesis for reads.
 """
 
 from __future__ import annotations
@@ -30,32 +30,32 @@ _LEADER = int(Role.LEADER)
 
 
 class Observation(msgspec.Struct, frozen=True, gc=False):
-    """What a move of one node has shown."""
+    """The externally relevant changes made by one move."""
 
-    term: int  # the node's
-    elected: bool = False  # it leads ``term`` from now on
-    terms: tuple[int, ...] = ()  # of its log's entries, if it was elected
-    commits: tuple[Entry, ...] = ()  # newly committed there
+    term: int  # the node's current term
+    elected: bool = False  # the node became leader of ``term``
+    terms: tuple[int, ...] = ()  # terms of its log entries, if elected
+    commits: tuple[Entry, ...] = ()  # entries newly committed on the node
     commit_index: int = 0
     reads: tuple[tuple[int, int], ...] = ()  # confirmed: context and read index
     log_changed: bool = False
     matches: tuple[tuple[int, int], ...] = ()  # as leader: node and its new match index
-    node_id: int = 0  # who leads, if it was elected
+    node_id: int = 0  # the node's ID, if elected
 
 
 class History(msgspec.Struct, frozen=True, gc=False):
-    """What the past has settled."""
+    """History variables: past elections and commits, and pending reads."""
 
-    elected: tuple[tuple[int, int], ...] = ()  # terms that had a leader, and who it was
+    elected: tuple[tuple[int, int], ...] = ()  # (term, leader) pairs
     committed: tuple[Entry, ...] = ()
     commit_terms: tuple[int, ...] = ()  # the term in which each was committed, aligned with ``committed``
-    floors: tuple[tuple[int, int], ...] = ()  # reads asked: context, and what was committed then
+    floors: tuple[tuple[int, int], ...] = ()  # pending reads: (context, minimum read index)
 
 
 def fact_of(
     before: RaftState, after: RaftState, reads: tuple[tuple[int, int], ...] = ()
 ) -> Observation | None:
-    """What became known when a node went from ``before`` to ``after``; None: nothing."""
+    """Return the observation for a transition from ``before`` to ``after``, or None if there is none."""
     same_term = before.current_term == after.current_term
     elected = after.role == _LEADER and not (before.role == _LEADER and same_term)
     commits: tuple[Entry, ...] = ()
@@ -89,21 +89,21 @@ def fact_of(
 
 
 def terms_of(log: Log) -> tuple[int, ...]:
-    """The terms of a log's entries, from the first on."""
+    """Return the terms of a log's entries in order."""
     return tuple([entry.term for entry in log.entries(1, log.last_index)])
 
 
 def with_read(history: History, context: int) -> History:
-    """A client asks now: its answer must cover all that is committed by now."""
+    """Record a read request, whose response must cover everything committed so far."""
     floor = (context, len(history.committed))
     return msgspec.structs.replace(history, floors=(*history.floors, floor))
 
 
 def remember(history: History, fact: Observation) -> History:
-    """The history after ``fact``.
+    """Return the history updated with ``fact``.
 
     Raises:
-        Violation: the two contradict each other.
+        Violation: The observation contradicts the history.
     """
     elected, committed, commit_terms = history.elected, history.committed, history.commit_terms
     if fact.elected:
@@ -131,14 +131,15 @@ def remember(history: History, fact: Observation) -> History:
             if asked == context and read_index < floor:
                 raise Violation(
                     "read linearizability",
-                    f"read {context} may be served at {read_index}, but {floor} was committed when it asked",
+                    f"read {context} got read index {read_index}, but {floor} was committed before the "
+                    "request",
                 )
         floors = tuple([pair for pair in floors if pair[0] != context])
     return History(elected, committed, commit_terms, floors)
 
 
 def logs_agree(one: Log, other: Log) -> bool:
-    """Log matching: where both hold an entry of one term, all before it is the same, too."""
+    """Check log matching: logs that share an index and term are identical up to that entry."""
     for index in range(min(one.last_index, other.last_index), 0, -1):
         if one.term_at(index) == other.term_at(index):
             return one.entries(1, index) == other.entries(1, index)
@@ -146,7 +147,7 @@ def logs_agree(one: Log, other: Log) -> bool:
 
 
 def match_is_true(leader: RaftState, peer: RaftState, match_index: int) -> bool:
-    """Whether ``peer`` holds the leader's log up to ``match_index``, unless a newer leader has come."""
+    """Return whether ``peer`` has the leader's log up to ``match_index`` or has moved to a later term."""
     if peer.current_term > leader.current_term:
         return True
     held = peer.log.last_index >= match_index

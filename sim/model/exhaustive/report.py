@@ -1,4 +1,4 @@
-"""An exhaustive search for the command line: a progress bar, a verdict, a run in words, a trace."""
+"""Command-line output of the exhaustive search: progress, verdict, counterexample and trace."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _KINDS = {"add": ChangeKind.ADD_VOTER, "remove": ChangeKind.REMOVE, "learner": C
 
 
 def changes_of(text: str) -> tuple[tuple[int, int], ...]:
-    """A configuration change written as ``add 4``, ``remove 1, add 4`` or ``learner 4``.
+    """Parse a configuration change such as ``add 4``, ``remove 1, add 4`` or ``learner 4``.
 
     Raises:
-        ValueError: it is not written so.
+        ValueError: The syntax is invalid.
     """
     changes = []
     for part in text.split(","):
@@ -41,7 +41,7 @@ def changes_of(text: str) -> tuple[tuple[int, int], ...]:
 
 
 def command_of(scope: Scope, mutation: str | None = None) -> str:
-    """The command that searches ``scope``."""
+    """Return the command line that searches ``scope``."""
     plain = Scope()
     words = ["tercet sim explore --exhaustive", f"--nodes {scope.nodes}"]
     for name in scope.__struct_fields__:
@@ -76,15 +76,15 @@ def search_scope(
     trace: str | None,
     as_json: bool,
 ) -> int:
-    """Search ``scope``, print what came of it, write a counterexample's trace to ``trace``.
+    """Search ``scope``, print the result, and write any counterexample to the file ``trace``.
 
     Args:
-        memory_mb: the process may use so much.
-        minutes: of CPU time at most; None: no limit.
-        mutation: the bug that is planted, to be named in the trace.
+        memory_mb: Memory limit for the process.
+        minutes: CPU time limit. None means no limit.
+        mutation: The planted bug, to be named in the trace.
 
     Returns:
-        The exit code: 0 valid, 1 invalid, 2 a limit was hit.
+        The exit code: 0 if valid, 1 if invalid, 2 if a limit was hit.
     """
     with _telling() as progress:
         run = search.Search(
@@ -113,7 +113,7 @@ def search_scope(
 
 def _check(finding: search.Finding, replayed: Replayed) -> None:
     if replayed.rule != finding.rule:
-        raise AssertionError(f"the run breaks {replayed.rule or 'nothing'}, the search found {finding.rule}")
+        raise AssertionError(f"replay violates {replayed.rule or 'nothing'}, search found {finding.rule}")
 
 
 def _as_dict(finding: search.Finding, moves: tuple[Move, ...]) -> dict[str, object]:
@@ -136,9 +136,9 @@ def _as_dict(finding: search.Finding, moves: tuple[Move, ...]) -> dict[str, obje
 def _tell(finding: search.Finding, moves: tuple[Move, ...]) -> None:
     speed = finding.states / max(finding.cpu_seconds, 1e-9)
     click.echo(
-        f"{finding.states} states and {finding.transitions} transitions, up to {finding.depth} moves deep, "
-        f"of {finding.node_states} node states and {finding.messages} messages\n"
-        f"{finding.cpu_seconds:.1f} CPU seconds, {speed:.0f} states a second, {finding.memory_mb} MB"
+        f"{finding.states} states and {finding.transitions} transitions, up to {finding.depth} moves "
+        f"deep, from {finding.node_states} node states and {finding.messages} messages\n"
+        f"{finding.cpu_seconds:.1f} CPU seconds, {speed:.0f} states/s, {finding.memory_mb} MB"
     )
     if finding.verdict == "unknown":
         click.echo(f"unknown: {finding.reason}")
@@ -159,7 +159,7 @@ def _progress_text(progress: search.Progress) -> str:
 
 
 def _lines() -> Callable[[search.Progress], None]:
-    """A line of progress for every so many states."""
+    """Return a callback that prints a progress line every ``_LINE_EVERY`` states."""
     shown = 0
 
     def tell(progress: search.Progress) -> None:
@@ -173,7 +173,7 @@ def _lines() -> Callable[[search.Progress], None]:
 
 @contextmanager
 def _telling() -> Iterator[Callable[[search.Progress], None]]:
-    """A bar that shows how much of what is found has been searched; lines where there is no terminal."""
+    """Yield a progress callback: a bar of expanded states on a terminal, otherwise periodic lines."""
     if not sys.stderr.isatty():
         yield _lines()
         return

@@ -1,9 +1,8 @@
-"""The search: breadth first, so that the first violation found has the fewest moves.
+"""Breadth-first state space search, so the first violation found is a shortest one.
 
-A global state is a tuple: what is left of the budget, the history, and each node's cell, which is the node
-with what is under way to it (``cells``). Of all states that differ by a renaming of nodes only one is kept
-(``shapes``). A state counts as seen by a 64 bit hash of it, so two states are taken for one with a
-probability of about n^2 / 2^65.
+A global state is a tuple of the remaining budget, the history and each node's cell (``node_states``). States
+that differ only by a renaming of nodes are explored once (``canonical``). The visited set stores 64-bit
+hashes, so the probability of a collision among n states is about n^2 / 2^65.
 
 Source: Clarke et al. 1996, "Exploiting symmetry in temporal logic model checking"; Holzmann 1998 for hash
 compaction.
@@ -28,12 +27,12 @@ from .visited_set import Digests
 
 __all__ = ["Finding", "Progress", "Search"]
 
-_PERIOD = 2048  # states between two looks at the clock and at memory
+_PERIOD = 2048  # states between checks of the time and memory limits
 _CRASHES = 15 * budget_unit("crashes")
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """How far a search is."""
+    """The progress of a search."""
 
     states: int
     transitions: int
@@ -44,18 +43,18 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """What a search came to: verdict valid (all was searched), invalid or unknown (a limit was hit)."""
+    """The result of a search. The verdict is valid (fully explored), invalid or unknown (a limit was hit)."""
 
     scope: Scope
     verdict: str
     states: int
     transitions: int
-    depth: int  # moves from the beginning to the farthest state
+    depth: int  # moves from the initial state to the farthest state
     node_states: int
     messages: int
     cpu_seconds: float
     memory_mb: int
-    reason: str = ""  # why unknown
+    reason: str = ""  # the limit that was hit
     rule: str = ""
     text: str = ""
     labels: tuple[int, ...] = ()  # the shortest run to the violation, see ``counterexample``
@@ -66,7 +65,7 @@ class _Limit(Exception):
 
 
 class _Broken(Exception):
-    """A successor breaks a rule."""
+    """A successor state violates a rule."""
 
     def __init__(self, rule: str, text: str) -> None:
         super().__init__(rule)
@@ -74,13 +73,13 @@ class _Broken(Exception):
 
 
 class Search:
-    """One search. ``run`` may be called once.
+    """An exhaustive search. Call ``run`` once.
 
     Args:
-        memory_mb: of the whole process at most, as far as the operating system tells; None: no limit.
-        cpu_seconds: at most; None: no limit.
-        max_states: at most; None: no limit.
-        progress: told now and then.
+        memory_mb: Limit on the process's peak resident memory. None means no limit.
+        cpu_seconds: CPU time limit. None means no limit.
+        max_states: Limit on the number of states. None means no limit.
+        progress: Called periodically.
     """
 
     def __init__(
@@ -101,17 +100,17 @@ class Search:
         self._begun = time.process_time()
         self._seen = Digests()
         self._parents = array("I")  # by state, in the order found
-        self._labels = array("I")  # the event that led to each state, as its parent calls the nodes: a number
+        self._labels = array("I")  # interned label of the move to each state, in its parent's node names
         self._label_numbers: dict[int, int] = {}
-        self._next = array("Q")  # the states of the next level, one after the other
-        self._width = 2 + self.tables.size  # of a state
+        self._next = array("Q")  # the states of the next level, flattened
+        self._width = 2 + self.tables.size  # integers per state
         self.cells = NodeStates(self.tables)
         self._shapes = Canonicalizer(self.cells)
 
     def run(self) -> Finding:
-        """Search until everything is seen, something is broken, or a limit is hit."""
+        """Search until the state space is exhausted, a violation is found or a limit is hit."""
         collecting = gc.isenabled()
-        gc.disable()  # nothing here refers to itself; the collector would walk all states again and again
+        gc.disable()  # there are no reference cycles, and the collector would rescan all states
         try:
             self._visit(self.first(), 0, 0)
             return self._levels()
@@ -122,7 +121,7 @@ class Search:
                 gc.enable()
 
     def first(self) -> State:
-        """The beginning, in its canonical form."""
+        """Return the canonical initial state."""
         nodes = self.tables.start()
         if not self.scope.crashes:
             nodes = tuple([self.tables.without_hint(node) for node in nodes])
@@ -158,10 +157,10 @@ class Search:
                 self._visit(self.successor(state, position - 2, step)[1], index, step[0])
 
     def successor(self, state: State, position: int, step: Step) -> tuple[int, State]:
-        """The renaming and the canonical state to which ``step`` of the node at ``position`` leads.
+        """Return the renaming and canonical state that result from ``step`` at the node at ``position``.
 
         Raises:
-            _Broken: it breaks a rule.
+            _Broken: The step violates a rule.
         """
         _, budget, cell, sent, fact, broken, read = step
         self.transitions += 1
@@ -182,7 +181,7 @@ class Search:
         return self._shapes.canonical(budget, history, cells)
 
     def _judged(self, history: int, fact: int, position: int, cells: list[int]) -> int:
-        """The history after a fact."""
+        """Check an observation and return the updated history."""
         remembered = self.tables.remembered(history, fact)
         if not isinstance(remembered, int):
             raise _Broken(*remembered)
@@ -203,7 +202,7 @@ class Search:
         return self._shapes.canonical(budget, history, cells)
 
     def follow(self, state: State, label: int) -> tuple[int, State]:
-        """The canonical state that a label leads to, and the renaming that made it canonical."""
+        """Return the renaming and canonical state that a label leads to."""
         position = label >> 8 & 255
         for step in self.cells.steps(state[2 + position], state[0]):
             if step[0] == label:
@@ -211,7 +210,7 @@ class Search:
         raise ValueError(f"need a label of this search, got {label}")
 
     def _path(self, index: int) -> tuple[int, ...]:
-        """The labels that lead from the beginning to a state."""
+        """Return the labels on the path from the initial state to a state."""
         known = list(self._label_numbers)
         labels = []
         while index:

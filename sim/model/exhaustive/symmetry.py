@@ -1,7 +1,7 @@
-"""Nodes have no individuality: a state and its copy with other node ids behave alike.
+"""Node ID symmetry: a state behaves the same after its node IDs are permuted.
 
-``rename`` gives nodes other ids in any value of Raft's vocabulary. It knows by their names which fields hold
-a node id, so a new struct needs nothing here unless it names its ids in a new way.
+``rename`` permutes the IDs in any Raft value. It recognizes ID fields by name, so a new struct needs no
+change here unless it uses a new field name for IDs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 
 
 def rename(value: _T, renaming: Renaming) -> _T:
-    """A copy of ``value`` in which every node has its new id."""
+    """Return a copy of ``value`` with all node IDs renamed."""
     result: _T = _renamed(value, renaming)
     return result
 
@@ -50,9 +50,9 @@ def _field(name: str, value: Any, renaming: Renaming) -> Any:
         return tuple(sorted([renaming.get(each, each) for each in value]))
     if name == "progress" and isinstance(value, tuple):
         return tuple(sorted([_renamed(each, renaming) for each in value], key=lambda peer: peer.node_id))
-    if name == "matches":  # of a fact: nodes and their match indexes
+    if name == "matches":  # in an observation: (node, match index)
         return tuple([(renaming.get(node, node), index) for node, index in value])
-    if name == "elected" and isinstance(value, tuple):  # of a history: terms and their leaders
+    if name == "elected" and isinstance(value, tuple):  # in a history: (term, leader)
         return tuple([(term, renaming.get(node, node)) for term, node in value])
     if name == "conf_changes":
         return tuple([_renamed_change(each, renaming) for each in value])

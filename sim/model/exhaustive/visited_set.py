@@ -1,8 +1,7 @@
-"""A set of 64 bit digests that costs little more than eight bytes for each.
+"""A compact hash set of 64-bit digests that uses little more than 8 bytes per element.
 
-Python's own set needs some ninety: the numbers are objects and most places are empty. Here the digests lie
-in arrays with open addressing, one array for each value of the highest byte, so that growing copies little
-at a time.
+Python's ``set`` uses about 90, because integers are objects and most slots are empty. This one uses open
+addressing in 256 arrays, sharded by the top byte, so that each resize copies little data.
 
 Source: Knuth, The Art of Computer Programming 3, section 6.4, algorithm L.
 """
@@ -15,7 +14,7 @@ __all__ = ["Digests"]
 
 _MASK = (1 << 64) - 1
 _PARTS = 256
-_FIRST_SIZE = 16  # of a part; a power of two
+_FIRST_SIZE = 16  # initial slots per shard; a power of two
 
 
 class Digests:
@@ -23,15 +22,15 @@ class Digests:
 
     def __init__(self) -> None:
         self._parts = [array("Q", bytes(8 * _FIRST_SIZE)) for _ in range(_PARTS)]
-        self._room = [_FIRST_SIZE * 3 // 4] * _PARTS  # how many more each part takes before it grows
+        self._room = [_FIRST_SIZE * 3 // 4] * _PARTS  # insertions left before each shard grows
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
     def add(self, digest: int) -> bool:
-        """Enter a digest, any integer, of which 64 bits count; False: it was there before."""
-        digest = digest & _MASK or 1  # 0 marks an empty place
+        """Add the low 64 bits of an integer. Return False if they were already present."""
+        digest = digest & _MASK or 1  # 0 marks an empty slot
         number = digest >> 56
         part = self._parts[number]
         mask = len(part) - 1

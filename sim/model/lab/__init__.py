@@ -1,6 +1,6 @@
-"""Servers that somebody writes by figure 2 of the Raft paper, played as the core is."""
+"""The Raft lab: test a student's implementation of the paper's figure 2 with the random search."""
 
 __all__ = ["LAB_WORLD"]
 
-#: The ``Header.world`` of their traces: the core of this project has no part in them.
+#: The ``Header.world`` of lab traces, which do not involve Tercet's Raft core.
 LAB_WORLD = "lab"

@@ -1,10 +1,10 @@
-"""A server written in the lab, behind the face of the core: events in, a state and effects out.
+"""Adapt a lab server to the core's interface: events in, state and effects out.
 
-So the explored world plays it, the properties of Raft are checked after every step, and the trace player
-draws it, as for the core itself. Unlike that one it is no pure function: the server's object is its state, so
-only the newest state of a life can go on.
+The random search, the invariant checker and the trace player can then treat it like the production core.
+Unlike the core, it is not pure: the server object is mutable, so only the latest state of an incarnation can
+be stepped.
 
-What counts as a server's log, for the others and for the checks, is what it has saved.
+The checks see a server's log as of its last ``save``.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from .server import AppendEntries, AppendReply, Entry, Letter, RequestVote, Role
 
 __all__ = ["LabCore", "WrittenServer"]
 
-#: A run has so many steps only when messages breed each other.
+#: A run reaches this many steps only in a message storm.
 _STORM = 60_000
 
-#: The class that somebody has written.
+#: The student's server class.
 WrittenServer = Callable[[int, tuple[int, ...], ServerIo], Server]
 
 
 class LabCore:
-    """The servers of one run, as ``sim.model.random.world.Core`` wants them.
+    """Implements ``sim.model.random.world.Core`` for the servers of one run.
 
     Args:
-        written: the class of the servers.
-        hear: told the number of a server and what it has printed in one step; None: nobody hears it.
+        written: The server class.
+        hear: Called with a server's ID and its printed output from one step. None discards the output.
     """
 
     def __init__(self, written: WrittenServer, hear: Callable[[int, str], None] | None = None) -> None:
@@ -54,7 +54,7 @@ class LabCore:
         self, config: Config, hard_state: HardState, entries: tuple[raft.Entry, ...], applied: int,
         snapshot: raft.SnapshotMeta | None, *, base_term: int,
     ) -> RaftState:  # fmt: skip
-        """A life begins with what the disk holds. There are no snapshots in the lab."""
+        """Start a server from its durable state. The lab has no snapshots."""
         state = RaftState(
             config, raft.configuration_of(config.voters), log_of(entries), hard_state.current_term,
             hard_state.voted_for, persisted_index=len(entries), released_index=applied, applied_index=applied,
@@ -64,11 +64,11 @@ class LabCore:
         return state
 
     def step(self, state: RaftState, event: Event) -> Transition:
-        """Tell the server, and see what it makes of it.
+        """Deliver an event to the server and return the transition.
 
         Raises:
-            Violation: the server has raised something, or has promised what it had not saved, or the servers
-                tell each other more and more.
+            Violation: The server raised an exception or acknowledged unsaved state, or there is a message
+                storm.
         """
         self._steps += 1
         if self._steps > _STORM:
@@ -78,7 +78,7 @@ class LabCore:
 
     @contextmanager
     def _heard(self, server: int) -> Iterator[None]:
-        """What a server raises is a violation; what it prints is heard by who wants to."""
+        """Capture a server's printed output, and convert its exceptions to violations."""
         said = io.StringIO()
         try:
             with redirect_stdout(said):
@@ -93,7 +93,7 @@ class LabCore:
 
 
 class _Life:
-    """One server from its start to its crash; ``state`` is what the core would say of it."""
+    """One incarnation of a server. ``state`` is its equivalent ``RaftState``."""
 
     def __init__(self, state: RaftState, written: WrittenServer) -> None:
         self.state = state
@@ -108,16 +108,16 @@ class _Life:
         server.log = [Entry(entry.term, entry.data.decode()) for entry in entries]
         self._kept = self._saved = (server.current_term, server.voted_for, server.log.copy())
         self._sent: list[raft.Message] = []  # in this step
-        self._sent_first = -1  # how many of them before anything was saved; -1: nothing was
-        self._heard = (0, 0)  # the newest leader, after its term
+        self._sent_first = -1  # messages sent before the first save; -1: no save
+        self._heard = (0, 0)  # (term, ID) of the latest known leader
         _part_from_others(server)
         server.on_start()
 
-    # --- what the server does -----------------------------------------------------------------------------
+    # --- calls from the server ----------------------------------------------------------------------------
 
     def _send(self, to: int, letter: Letter) -> None:
         if to not in self._server.others:
-            raise ValueError(f"nobody else has the number {to!r}; others is {self._server.others}")
+            raise ValueError(f"cannot send to unknown server {to!r}; others is {self._server.others}")
         self._sent.append(to_message(self._server.me, to, letter))
 
     def _save(self) -> None:
@@ -131,10 +131,10 @@ class _Life:
         self._draws += 1
         self._timeout = election_timeout(self.state.config, 0, self._draws)
 
-    # --- what it is told ----------------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------------------
 
     def step(self, event: Event) -> Transition:
-        """Let the server do its part, and note what has come of it."""
+        """Run the server's handler for an event and return the transition."""
         self._tell(event)
         _check_attributes(self._server)
         kept, self._kept = self._kept, self._saved
@@ -142,7 +142,9 @@ class _Life:
         for message in self._sent[: max(0, self._sent_first)]:
             if not _is_kept(message, kept) and _is_kept(message, self._saved):
                 what = "its vote" if voted_for(message) else "an acknowledgement"
-                raise Violation("promise before disk", f"server {message.sender} sends {what}, then saves it")
+                raise Violation(
+                    "promise before disk", f"server {message.sender} sent {what} before saving it"
+                )
         self._sent, self._sent_first = [], -1
         self.state = transition.state
         return transition
@@ -181,10 +183,10 @@ class _Life:
             case AppendReply():
                 server.on_append_reply(sender, letter)
 
-    # --- what has come of it ------------------------------------------------------------------------------
+    # --- state and effects --------------------------------------------------------------------------------
 
     def _outcome(self, event: Event, kept: _Kept) -> Transition:
-        """The new state, and the effects that lead to it."""
+        """Return the new state and its effects."""
         server, before = self._server, self.state
         term, vote, _ = self._saved
         log = before.log
@@ -228,7 +230,7 @@ class _Life:
         return leader if term == server.current_term else 0
 
     def _leadership(self, persisted: int) -> raft.Leadership | None:
-        """What a leader believes of the others; the same object while nothing changes."""
+        """Return a leader's replication progress, reusing the previous object if it is unchanged."""
         server = self._server
         if server.role != Role.LEADER:
             return None
@@ -239,7 +241,7 @@ class _Life:
 
 
 def _part_from_others(server: Server) -> None:
-    """What a server changes is its own, also a list that was made in the class: programs share no memory."""
+    """Copy mutable class attributes to the instance, because real servers share no memory."""
     for kind in type(server).__mro__:
         for name, value in vars(kind).items():
             if isinstance(value, list | dict | set) and not name.startswith("__"):
@@ -247,21 +249,21 @@ def _part_from_others(server: Server) -> None:
 
 
 def _check_attributes(server: Server) -> None:
-    """``TypeError``: an attribute of figure 2 holds what it cannot."""
+    """Raise ``TypeError`` if an attribute from figure 2 has an invalid value."""
     voters = (None, server.me, *server.others)
     for name, holds, what in (
-        ("current_term", type(server.current_term) is int, "a number"),
-        ("voted_for", server.voted_for in voters, "None or the number of a server"),
+        ("current_term", type(server.current_term) is int, "an int"),
+        ("voted_for", server.voted_for in voters, "None or a server ID"),
         ("role", isinstance(server.role, Role), "Role.FOLLOWER, Role.CANDIDATE or Role.LEADER"),
-        ("commit_index", type(server.commit_index) is int, "a number"),
-        ("match_index", isinstance(server.match_index, dict), "a dict, by the number of a server"),
+        ("commit_index", type(server.commit_index) is int, "an int"),
+        ("match_index", isinstance(server.match_index, dict), "a dict keyed by server ID"),
     ):
         if not holds:
-            raise TypeError(f"self.{name} is {what}, got {getattr(server, name)!r}")
+            raise TypeError(f"self.{name} must be {what}, got {getattr(server, name)!r}")
 
 
 def _rewritten(log: Log, old: list[Entry], new: list[Entry]) -> tuple[Log, tuple[raft.Entry, ...]]:
-    """``log``, which holds ``old``, when it holds ``new``; and the entries from the first difference on."""
+    """Update ``log`` from ``old`` to ``new``. Return it and the entries from the first difference on."""
     pairs = zip(old, new, strict=False)
     same = next((place for place, (one, other) in enumerate(pairs) if one != other), min(len(old), len(new)))
     for before, entry in pairwise(new[max(0, same - 1) :]):
@@ -276,7 +278,7 @@ _Kept = tuple[int, int | None, list[Entry]]
 
 
 def _is_kept(message: raft.Message, kept: _Kept) -> bool:
-    """Whether what a message promises would survive a crash; true for whatever promises nothing."""
+    """Return whether the state that a message promises, if any, would survive a crash."""
     term, vote, log = kept
     if given := voted_for(message):
         return term > message.term or (term, vote) == (message.term, given)
@@ -286,7 +288,7 @@ def _is_kept(message: raft.Message, kept: _Kept) -> bool:
 
 
 def _story(me: int, error: BaseException) -> str:
-    """What somebody's program has raised, with the lines of it that led there."""
+    """Format a server's exception with the traceback frames of the student's code."""
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)

@@ -1,4 +1,4 @@
-"""The lab's messages as the core's, and back; who fills one wrongly is told at the line that sends it."""
+"""Convert between lab and core messages. Invalid fields raise at the line that sends the message."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ __all__ = ["from_message", "to_entries", "to_message"]
 
 
 def to_message(sender: int, to: int, letter: Letter) -> raft.Message:
-    """What the core would send.
+    """Convert a lab message to a core message.
 
     Raises:
-        TypeError, ValueError: a field holds what it cannot.
+        TypeError, ValueError: A field has an invalid value.
     """
     for name, value in letter._asdict().items():
         if name in ("vote_granted", "success"):
             if not isinstance(value, bool):
-                raise TypeError(f"{type(letter).__name__}.{name} is True or False, got {value!r}")
+                raise TypeError(f"{type(letter).__name__}.{name} must be True or False, got {value!r}")
         elif name != "entries" and (type(value) is not int or value < 0):
-            raise TypeError(f"{type(letter).__name__}.{name} is a number from 0 on, got {value!r}")
+            raise TypeError(f"{type(letter).__name__}.{name} must be an int >= 0, got {value!r}")
     match letter:
         case RequestVote():
             return raft.VoteRequest(
@@ -45,7 +45,7 @@ def to_message(sender: int, to: int, letter: Letter) -> raft.Message:
 
 
 def from_message(message: raft.Message) -> Letter:
-    """What ``to_message`` was given."""
+    """Convert a core message to a lab message."""
     match message:
         case raft.VoteRequest():
             return RequestVote(message.term, message.last_log_index, message.last_log_term)
@@ -58,14 +58,16 @@ def from_message(message: raft.Message) -> Letter:
             )
         case raft.AppendReply():
             return AppendReply(message.term, message.success, message.match_index)
-    raise TypeError(f"no server of the lab sends {message!r}")
+    raise TypeError(f"no lab equivalent for {message!r}")
 
 
 def to_entries(entries: Iterable[Entry], first: int) -> tuple[raft.Entry, ...]:
-    """Entries as the core's, from the index ``first`` on; ``TypeError``: something else is among them."""
+    """Convert lab entries to core entries starting at index ``first``. Raise ``TypeError`` for other
+    values.
+    """
     found = []
     for index, entry in enumerate(entries, first):
         if not (isinstance(entry, Entry) and type(entry.term) is int and isinstance(entry.command, str)):
-            raise TypeError(f"a log holds Entry(term, command), a number and a text; got {entry!r}")
+            raise TypeError(f"a log entry must be Entry(term: int, command: str), got {entry!r}")
         found.append(raft.Entry(entry.term, index, entry.command.encode()))
     return tuple(found)

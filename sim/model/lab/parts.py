@@ -1,7 +1,7 @@
-"""The lab's parts: what may happen in each, what must come of it, and how to find a run in which it does not.
+"""The parts of the lab: the faults and requirements of each, and the search for a failing run.
 
-Every part allows all that the one before did, and more. A run follows from the part, its seed and what
-somebody has written; it is shrunk and shown by what made it fail.
+Each part adds faults to those of the previous one. A run is determined by the part, the seed and the
+student's server. A failing run is shrunk before it is shown.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from .adapter import LabCore, WrittenServer
 
 __all__ = ["PARTS", "Part", "look", "shortest", "traced"]
 
-_ENDLESS = 1.0  # CPU seconds of one step, which takes some microseconds
-_PRINTED = 2000  # characters of one step that are shown
-_SHRINKING = 20.0  # CPU seconds, while somebody waits
+_ENDLESS = 1.0  # CPU time limit in seconds for one step, which normally takes microseconds
+_PRINTED = 2000  # maximum characters of output shown per step
+_SHRINKING = 20.0  # CPU time limit in seconds for shrinking, which is interactive
 
 
 class Part(msgspec.Struct, frozen=True):
@@ -46,17 +46,17 @@ _LOG = _CUTS | {ActionKind.PROPOSE}
 _CRASHES = _LOG | {ActionKind.CRASH, ActionKind.CRASH_WRITE, ActionKind.SLOW_WRITE, ActionKind.SLOW_APPLY}
 _LOSSES = _CRASHES | {ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY}
 PARTS = (
-    Part("election", "one leader in a term, and always a next one", _CUTS, elect_somebody),
-    Part("log", "what is committed stays, and everybody learns of it", _LOG),
-    Part("crashes", "what is committed stays, although servers die at any moment", _CRASHES),
-    Part("network", "what is committed stays, although messages are lost, or late, or doubled", _LOSSES),
+    Part("election", "at most one leader per term, and a new one after a failure", _CUTS, elect_somebody),
+    Part("log", "committed entries persist and reach every server", _LOG),
+    Part("crashes", "committed entries survive crashes at any time", _CRASHES),
+    Part("network", "committed entries survive lost, delayed and duplicated messages", _LOSSES),
 )
 
 
 def look(
     part: Part, written: WrittenServer, runs: int, progress: Callable[[int], None] = lambda done: None
 ) -> SearchResult | None:
-    """Play a part so many times; the first run that fails, None: none does."""
+    """Run a part ``runs`` times and return the first failure, or None."""
     for seed in range(runs):
         settings = _settings(part, seed)
         outcome = _play(part, written, settings, RandomChoices(settings, part.acts))
@@ -67,10 +67,10 @@ def look(
 
 
 def shortest(part: Part, written: WrittenServer, failure: SearchResult) -> SearchResult:
-    """The shortest run found that fails as ``failure`` does.
+    """Return the shortest run found that violates the same rule as ``failure``.
 
     Raises:
-        ValueError: what has failed does not fail again: the server does not always do the same.
+        ValueError: The failure does not reproduce because the server is nondeterministic.
     """
     end = time.process_time() + _SHRINKING
 
@@ -83,7 +83,7 @@ def shortest(part: Part, written: WrittenServer, failure: SearchResult) -> Searc
 
 
 def traced(part: Part, written: WrittenServer, schedule: Schedule, program: str) -> bytes:
-    """A run as a trace, with what the servers print."""
+    """Replay a run and return its trace, including the servers' printed output."""
     recorder = ScheduleRecorder(schedule.settings, program=program, world=LAB_WORLD, comment=part.title)
 
     def hear(server: int, text: str) -> None:
@@ -91,18 +91,18 @@ def traced(part: Part, written: WrittenServer, schedule: Schedule, program: str)
 
     world = World(schedule.settings, FixedChoices(schedule), recorder, LabCore(written, hear))
     outcome = _judged(part, world)
-    story = outcome.text.partition("\n")[0]  # "" when it does not fail again
+    story = outcome.text.partition("\n")[0]  # "" if the failure does not reproduce
     recorder.say(outcome.virtual_us, f"{outcome.rule}: {story}")
     return b"".join(recorder.chunks)
 
 
 _PLAIN = Settings(seed=0, nodes=3, pre_vote=False, check_quorum=False, strict=False)
-#: So many runs show what comes of a promise that was not on the disk; the later ones do not wait for it.
+#: The first runs let an unsaved promise cause a visible violation. Later runs report it when it is sent.
 _PATIENT = 50
 
 
 def _settings(part: Part, seed: int) -> Settings:
-    """Three or five servers; what protects a leader beyond figure 2 is nothing that the lab asks for."""
+    """Return settings with 3 or 5 servers. The lab requires nothing beyond figure 2, such as PreVote."""
     rng = random.Random(f"{seed}/lab")
     return msgspec.structs.replace(
         _PLAIN, seed=seed, nodes=rng.choice((3, 3, 5)), election_ticks=rng.choice((5, 10)),
@@ -122,13 +122,13 @@ def _judged(part: Part, world: World) -> SearchResult:
 
 @contextmanager
 def _not_for_ever(world: World) -> Iterator[None]:
-    """A server that does not come to an end is stopped, and told where it was."""
+    """Raise ``TimeoutError`` inside a server handler that does not return."""
     seen = -1
 
     def stop(number: int, frame: FrameType | None) -> None:
         nonlocal seen
         if world.steps == seen:
-            raise TimeoutError("it does not come to an end")
+            raise TimeoutError("the handler does not return")
         seen = world.steps
 
     before = signal.signal(signal.SIGVTALRM, stop)

@@ -1,6 +1,6 @@
-"""What a server written in the lab is made of: the state of figure 2, its messages, and what it is told.
+"""The base class for lab servers: the state, messages and event handlers of figure 2.
 
-Nothing in here knows the rules of Raft: they are for the subclass. Names are those of the paper.
+This module implements none of Raft's rules; the subclass does. Names follow the paper.
 
 Source: Ongaro and Ousterhout 2014, figure 2.
 """
@@ -15,7 +15,7 @@ __all__ = ["AppendEntries", "AppendReply", "Entry", "Letter", "RequestVote", "Ro
 
 
 class Role(IntEnum):
-    """What a server is at the moment."""
+    """A server's current role."""
 
     FOLLOWER = 0
     CANDIDATE = 2
@@ -23,14 +23,14 @@ class Role(IntEnum):
 
 
 class Entry(NamedTuple):
-    """An entry of the log: the term in which a leader took it in, and the client's command."""
+    """A log entry: the term in which a leader received it, and the client's command."""
 
     term: int
     command: str
 
 
 class RequestVote(NamedTuple):
-    """A candidate asks for a vote."""
+    """A candidate's request for a vote."""
 
     term: int
     last_log_index: int
@@ -38,14 +38,14 @@ class RequestVote(NamedTuple):
 
 
 class VoteReply(NamedTuple):
-    """The answer to it."""
+    """The response to RequestVote."""
 
     term: int
     vote_granted: bool
 
 
 class AppendEntries(NamedTuple):
-    """A leader sends the entries after ``prev_log_index``; without entries it is a heartbeat."""
+    """A leader's request to append entries after ``prev_log_index``. Without entries, it is a heartbeat."""
 
     term: int
     prev_log_index: int
@@ -55,33 +55,33 @@ class AppendEntries(NamedTuple):
 
 
 class AppendReply(NamedTuple):
-    """The answer to it. ``match_index``: up to where this log is now known to be the leader's; 0: unknown."""
+    """The response to AppendEntries. ``match_index`` is the last index known to match the leader, or 0."""
 
     term: int
     success: bool
     match_index: int = 0
 
 
-#: Anything that is sent.
+#: Any lab message.
 Letter = RequestVote | VoteReply | AppendEntries | AppendReply
 
 
 class Server:
-    """One server of a cluster; write a subclass that does what the paper says.
+    """One server of a cluster. Subclass it and implement the rules of the paper.
 
-    What ``save`` was called for survives a crash: ``current_term``, ``voted_for`` and ``log``. A server that
-    starts again has those, and everything else as at the very beginning.
+    ``current_term``, ``voted_for`` and ``log`` survive a crash as of the last call to ``save``. All other
+    attributes are reset on restart.
 
     Attributes:
-        me: this server's number.
-        others: the numbers of all others.
-        current_term: the latest term that it has seen.
-        voted_for: who got its vote in that term; None: nobody.
-        log: the entries; the first one, ``log[0]``, has the index 1.
-        role: what it is.
-        commit_index: up to this index, entries are committed; they are carried out at once.
-        next_index: on a leader, by server: the index of the next entry to send.
-        match_index: on a leader, by server: up to where that server's log is known to be the leader's.
+        me: This server's ID.
+        others: The IDs of the other servers.
+        current_term: The latest term that this server has seen.
+        voted_for: The candidate that received its vote in that term, or None.
+        log: The log entries. ``log[0]`` has index 1.
+        role: Follower, candidate or leader.
+        commit_index: The highest index known to be committed. Committed entries are applied immediately.
+        next_index: On a leader, the index of the next entry to send to each server.
+        match_index: On a leader, the highest index known to be replicated on each server.
     """
 
     def __init__(self, me: int, others: tuple[int, ...], post: ServerIo) -> None:
@@ -96,71 +96,73 @@ class Server:
         self.match_index: dict[int, int] = {}
         self._post = post
 
-    # --- what you are told: to be written -------------------------------------------------------------------
+    # --- event handlers: override these ---------------------------------------------------------------------
 
     def on_start(self) -> None:
-        """This server begins, or begins again after a crash: the place for attributes of your own."""
+        """Handle a start or restart. Initialize your own attributes here."""
 
     def on_election_timeout(self) -> None:
-        """Nobody has led for a while. Not called while ``role`` is LEADER."""
+        """Handle an election timeout. Not called while ``role`` is LEADER."""
 
     def on_heartbeat_timeout(self) -> None:
-        """It is time for the next heartbeat. Called while ``role`` is LEADER only."""
+        """Handle the heartbeat timer. Called only while ``role`` is LEADER."""
 
     def on_command(self, command: str) -> None:
-        """A client wants ``command`` to be carried out. Called while ``role`` is LEADER only."""
+        """Handle a client's command. Called only while ``role`` is LEADER."""
 
     def on_request_vote(self, sender: int, request: RequestVote) -> None:
-        """A candidate asks for this server's vote."""
+        """Handle a RequestVote request."""
 
     def on_vote_reply(self, sender: int, reply: VoteReply) -> None:
-        """Somebody has answered."""
+        """Handle a RequestVote response."""
 
     def on_append_entries(self, sender: int, request: AppendEntries) -> None:
-        """A leader sends entries, or lets itself be heard."""
+        """Handle an AppendEntries request or heartbeat."""
 
     def on_append_reply(self, sender: int, reply: AppendReply) -> None:
-        """Somebody has answered."""
+        """Handle an AppendEntries response."""
 
-    # --- what you can do ------------------------------------------------------------------------------------
+    # --- actions --------------------------------------------------------------------------------------------
 
     def send(self, to: int, message: Letter) -> None:
-        """Send a message. It may be lost, come late, or come twice."""
+        """Send a message. It may be lost, delayed or duplicated."""
         self._post.send(to, message)
 
     def save(self) -> None:
-        """Put ``current_term``, ``voted_for`` and ``log`` on the disk; later messages wait for that."""
+        """Persist ``current_term``, ``voted_for`` and ``log``. Later messages wait until the write is
+        durable.
+        """
         self._post.save()
 
     def restart_election_clock(self) -> None:
-        """Wait for another election timeout, counted from now; each is drawn anew by chance."""
+        """Reset the election timer with a new random timeout."""
         self._post.restart_clock()
 
-    # --- what is often asked --------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------
 
     @property
     def last_log_index(self) -> int:
-        """The index of the last entry, 0 when there is none."""
+        """The index of the last entry, or 0 if the log is empty."""
         return len(self.log)
 
     @property
     def last_log_term(self) -> int:
-        """The term of the last entry, 0 when there is none."""
+        """The term of the last entry, or 0 if the log is empty."""
         return self.term_at(len(self.log))
 
     def term_at(self, index: int) -> int:
-        """The term of the entry at ``index``: 0 at index 0, where every log begins; -1 beyond the end."""
+        """Return the term of the entry at ``index``: 0 for index 0, and -1 beyond the end of the log."""
         if index == 0:
             return 0
         return self.log[index - 1].term if 0 < index <= len(self.log) else -1
 
     def is_majority(self, count: int) -> bool:
-        """Whether so many servers, this one included, are more than half of all."""
+        """Return whether ``count`` servers, including this one, form a majority."""
         return 2 * count > len(self.others) + 1
 
 
 class ServerIo(NamedTuple):
-    """Who carries out what a server does."""
+    """The callbacks that perform a server's I/O."""
 
     send: Callable[[int, Letter], None]
     save: Callable[[], None]

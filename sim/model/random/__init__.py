@@ -1,1 +1,1 @@
-"""The pure core under a heap of events."""
+"""Randomized discrete-event simulation of the pure Raft core."""

@@ -1,11 +1,11 @@
-"""Where deviations come from: drawn from a seed, or read from a list.
+"""Sources of actions: generated from a seed, or replayed from a schedule.
 
-Both answer the same questions, so a recorded run and its replay take the same path. Random draws follow
-the swarm idea: every seed first decides which kinds of faults this run has at all, and how often; runs
-with few kinds go deeper than runs with all of them.
+Both implement the same interface, so a recorded run and its replay take the same path. Generation uses swarm
+testing: each seed first selects which fault kinds occur and how often, because runs with few kinds reach
+deeper states than runs with all of them.
 
-Some runs also give every node a priority, as a scheduler for finding concurrency bugs does: messages to a
-node of low priority take longer, and at a few random moments the priorities change.
+Some runs also assign node priorities, as in PCT: messages to a low-priority node take longer, and the
+priorities change at a few random times.
 
 Source: Groce et al. 2012, "Swarm testing"; Burckhardt et al. 2010, "A randomized scheduler with probabilistic
 guarantees of finding bugs" (PCT).
@@ -27,7 +27,7 @@ __all__ = ["Choices", "FixedChoices", "RandomChoices", "draw_settings"]
 
 _MESSAGE_ACTS = (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY)
 _FAULTS = (ActionKind.CRASH, ActionKind.PARTITION, ActionKind.PAUSE, ActionKind.HURRY)
-_GROUPS: dict[int, int] = {  # acts that answer the same question
+_GROUPS: dict[int, int] = {  # action kinds that share a decision point
     ActionKind.DUPLICATE: ActionKind.DROP,
     ActionKind.DELAY: ActionKind.DROP,
     ActionKind.CRASH_WRITE: ActionKind.SLOW_WRITE,
@@ -35,34 +35,38 @@ _GROUPS: dict[int, int] = {  # acts that answer the same question
 
 
 class Choices(Protocol):
-    """Answers of chance. ``nth`` counts, from 0, what begins at one moment on one link or node."""
+    """The nondeterministic decisions of a run. ``nth`` numbers simultaneous events on a link or node from
+    0.
+    """
 
-    taken: list[Action]  # all that were answered, in order
-    calm: int  # not 0: nothing happens to the next message; whoever sends it counts down instead of asking
+    taken: list[Action]  # all actions returned so far, in order
+    calm: int  # fault-free messages remaining; while nonzero, the sender decrements it and skips ``message``
 
     def next_act(self, now: int, leader: int) -> Action | None:
-        """The next act, at a moment after ``now``; None: no more. ``leader`` is 0 when there is none."""
+        """Return the next action after ``now``, or None if there are no more. ``leader`` is 0 if there is
+        none.
+        """
 
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
-        """Acts that answer an election, at moments after ``now``."""
+        """Return actions that react to an election, timed after ``now``."""
 
     def message(self, link: int, now: int, nth: int) -> Action | None:
-        """What happens to the message that leaves on a link; None: it arrives after the usual time."""
+        """Return the fault for a message sent on a link, or None for normal delivery."""
 
     def write(self, node: int, now: int) -> Action | None:
-        """What happens to the write that begins; None: it takes the usual time."""
+        """Return the fault for a write that is starting, or None for normal latency."""
 
     def apply(self, node: int, now: int, nth: int) -> Action | None:
-        """What happens to the application that begins; None: it takes the usual time."""
+        """Return the fault for an apply that is starting, or None for normal latency."""
 
     def finale(self, now: int) -> Action:
-        """Who goes on at the end (a mask of nodes), and whether one follower is cut off from the leader."""
+        """Choose the liveness phase's nodes (a mask) and whether to cut one follower off from the leader."""
 
 
 def draw_settings(seed: int, nodes: int, seconds: float, strict: bool = True) -> Settings:
-    """The settings of a random run: mostly the shipped ones, at times with a protection switched off."""
+    """Generate the settings of a run: mostly the defaults, sometimes with a protection disabled."""
     rng = random.Random(f"{seed}/settings")
-    if rng.random() < 0.2:  # churn: leaders fall while their first entries travel, one by one
+    if rng.random() < 0.2:  # churn: leaders fail while their first entries are replicated one by one
         return Settings(
             seed=seed,
             nodes=nodes,
@@ -92,7 +96,7 @@ def draw_settings(seed: int, nodes: int, seconds: float, strict: bool = True) ->
 
 
 def _with_features(plain: Settings, rng: random.Random) -> Settings:
-    """Draw which of membership changes, snapshots, leases, slow state machines and limits a run has."""
+    """Randomly enable membership changes, snapshots, leases, slow state machines and limits."""
     nodes = plain.nodes
     changes: dict[str, object] = {}
     if nodes > 1 and rng.random() < 0.4:
@@ -112,7 +116,7 @@ def _with_features(plain: Settings, rng: random.Random) -> Settings:
 
 
 class RandomChoices:
-    """Deviations drawn from the seed, only ``acts``, and recorded in ``taken``."""
+    """Generates actions of the kinds in ``acts`` from the seed, and records them in ``taken``."""
 
     def __init__(self, settings: Settings, acts: Collection[int] = tuple(ActionKind)) -> None:
         self.settings = settings
@@ -127,7 +131,7 @@ class RandomChoices:
         self._until_apply = self._gap(self._disk_rate / 2)
         nobody_asks = ActionKind.PROPOSE not in acts
         faults = [act for act in _FAULTS if (rng.random() < 0.6 or nobody_asks) and act in acts]
-        if settings.lease:  # a lease bears clocks that drift, not clocks that jump or stand still
+        if settings.lease:  # leases tolerate clock drift, but not jumps or pauses
             faults = [act for act in faults if act not in (ActionKind.PAUSE, ActionKind.HURRY)]
         self._faults = faults
         self._crashes = ActionKind.CRASH in faults
@@ -139,19 +143,19 @@ class RandomChoices:
         self._long = rng.random() < 0.3  # delays of the order of election timeouts
         self._coups = rng.choice((0.0, 0.0, 0.4, 0.8)) if faults else 0.0
         self._churn = not settings.pre_vote and not settings.check_quorum and settings.max_append_entries == 1
-        self._moments: set[int] = set()  # of acts: no two at once
+        self._moments: set[int] = set()  # action times, which must be unique
         self._changes = rng.choice((0.1, 0.3, 0.5)) if 0 < settings.voters < settings.nodes else 0.0
         self._transfers = (
             0.0 if self._churn else rng.choice((0.0, 0.0, 0.1, 0.2)) * (ActionKind.TRANSFER in acts)
         )
         self._reads = (0.35 if self._churn else rng.choice((0.35, 0.35, 0.7))) * (ActionKind.READ in acts)
-        self._planned: list[Action] = []  # acts to come, the next one last
+        self._planned: list[Action] = []  # pending actions, next one last
         if not self._churn and rng.random() < 0.3:
             self._plan_priorities()
 
     def _gap(self, rate: float) -> int:
         if rate <= 0.0:
-            return -1  # counts down for ever
+            return -1  # never reaches 0
         gap = 1
         random_ = self._rng.random
         while random_() >= rate:
@@ -195,10 +199,10 @@ class RandomChoices:
         self._planned = sorted([*self._planned, *acts], key=lambda act: -act.at)
 
     def _plan_priorities(self) -> None:
-        """Every node its own delay from the start, and one to five moments at which somebody gets another.
+        """Give each node an initial message delay, and plan 1 to 5 priority changes.
 
-        PCT (Burckhardt et al. 2010) gives threads priorities and changes them at a few points. Nodes have no
-        scheduler to share, only messages to wait for: whose messages are slower has the lower priority.
+        PCT (Burckhardt et al. 2010) assigns thread priorities and changes them at a few points. Nodes share
+        no scheduler, so a lower priority is modeled as slower message delivery.
         """
         rng, settings = self._rng, self.settings
         steps = [settings.latency_us * factor for factor in (0, 1, 3, 10, 30, 100)]
@@ -211,7 +215,7 @@ class RandomChoices:
         self._plan(acts)
 
     def _change(self, at: int, leader: int) -> Action:
-        """A change of the configuration, or the first act of a removal, wipe and return."""
+        """Return a configuration change or the first action of a multi-step membership scenario."""
         rng, settings = self._rng, self.settings
         where = leader or self._node(leader)
         draw = rng.random()
@@ -233,7 +237,7 @@ class RandomChoices:
         return Change(self._rng.choice(kinds), self._rng.randint(1, self.settings.nodes))
 
     def _grow_behind_a_back(self, at: int, where: int) -> Action:
-        """One state machine stands still while voters come, one after the other; then somebody campaigns."""
+        """Stall one state machine while voters are added one by one, then trigger an election."""
         rng, settings = self._rng, self.settings
         behind = rng.randint(1, settings.voters)
         acts = [Action(ActionKind.STALL, at, behind, 2_000 * rng.choice((100, 300, 1000)))]
@@ -247,7 +251,7 @@ class RandomChoices:
         return acts[0]
 
     def _return_wiped(self, at: int, where: int, node: int) -> Action:
-        """A learner comes, is removed, loses its disk and comes again, perhaps to vote."""
+        """Add a learner, remove it, wipe its disk, add it again and try to promote it."""
         rng, step = self._rng, self.settings.latency_us
         learn = ChangeKind.ADD_LEARNER
         kinds = (learn, ChangeKind.REMOVE, None, learn, ChangeKind.ADD_VOTER)
@@ -270,7 +274,7 @@ class RandomChoices:
         return at
 
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
-        """Often strike the new leader while its first entries travel, and set up the next candidate."""
+        """Often fail the new leader while its first entries are in flight, and trigger the next election."""
         rng = self._rng
         step = self.settings.latency_us
         if self._churn:
@@ -290,7 +294,7 @@ class RandomChoices:
         return self._take(fault), self._take(heir)
 
     def _coup(self, now: int, leader: int, step: int) -> tuple[Action, ...]:
-        """Cut the leader off, alone or with one other, and let somebody campaign against it."""
+        """Partition the leader away, alone or with one other node, and trigger an election."""
         rng = self._rng
         strike = now + rng.randint(0, 8 * step)
         mask = 1 << leader
@@ -350,7 +354,7 @@ class RandomChoices:
 
 
 class FixedChoices:
-    """Deviations from a schedule, and nothing else."""
+    """Replays exactly the actions of a schedule."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.taken: list[Action] = list(schedule.deviations)

@@ -1,7 +1,8 @@
-"""Which configurations a cluster has had, from the outside: by what has been committed.
+"""Derive a cluster's configuration history from its committed log.
 
-The explorer needs to know who is a member without asking any node: to wipe only disks that nobody counts on,
-and to leave a majority alive at the end that can decide whatever configuration may be in force.
+The explorer must know the membership independently of any node, so that it wipes only disks that no quorum
+depends on, and so that the nodes left in the liveness phase form a quorum of every configuration that may be
+in effect.
 """
 
 from __future__ import annotations
@@ -34,32 +35,31 @@ class Configurations:
                 before = self._chain[-1][1]
                 configuration = after_change(before, entry)
                 if not quorums_meet(before, configuration):
-                    story = f"{before} and {configuration}, made by entry {entry.index}, decide apart"
+                    story = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
                     raise Violation("joint safety", story)
                 self._chain.append((entry.index, configuration))
                 self._voted.update(dict.fromkeys(configuration.voters))
         self._read = len(self._committed)
 
     def has_voted(self, node: int) -> bool:
-        """Whether it ever was a voter."""
+        """Return whether the node has ever been a voter."""
         self._catch_up()
         return node in self._voted
 
     def is_member(self, node: int) -> bool:
-        """Whether it is in the newest committed configuration."""
+        """Return whether the node is in the latest committed configuration."""
         self._catch_up()
         return node in self._chain[-1][1].members
 
     def decides(self, nodes: Sequence[int]) -> bool:
-        """Whether ``nodes`` are a majority of the newest committed configuration."""
+        """Return whether ``nodes`` form a quorum of the latest committed configuration."""
         self._catch_up()
         return vote_result(self._chain[-1][1], nodes) == VoteResult.WON
 
     def able(self, mask: int, nodes: Iterable[tuple[Disk, RaftState | None]], size: int) -> int:
-        """``mask`` with as many of ``size`` nodes more as it needs to decide, whoever believes what.
+        """Extend ``mask`` with nodes up to ``size`` until it is a quorum of every possible configuration.
 
-        Somebody may not know yet that the newest configurations are in force, and what is not committed yet
-        may become so.
+        A node may not have applied the latest configurations yet, and uncommitted changes may still commit.
         """
         self._catch_up()
         possible = self._possible(tuple(nodes))
@@ -86,12 +86,12 @@ class Configurations:
 
 @lru_cache(maxsize=4096)
 def quorums_meet(one: Configuration, other: Configuration) -> bool:
-    """Whether nothing can be decided in both without a node that takes part in both decisions.
+    """Return whether every quorum of one configuration intersects every quorum of the other.
 
-    Of two configurations that follow each other this must hold (section 6). It need not hold of those that
-    any two nodes believe in: whoever lags behind several changes is kept from deciding by its log. Counted
-    from all subsets and not with the core's own arithmetic, so that a wrong count does not hide itself.
-    Without voters nothing is decided.
+    This must hold for consecutive configurations (section 6), but not for the configurations of any two
+    nodes: a node that lags by several changes cannot win an election with its log. The check enumerates
+    subsets instead of using the core's quorum arithmetic, so that a bug there cannot mask itself. A
+    configuration without voters has no quorum.
     """
     if not one.voters or not other.voters:
         return True
@@ -114,7 +114,7 @@ def quorums_meet(one: Configuration, other: Configuration) -> bool:
 
 
 def after_change(configuration: Configuration, entry: Entry) -> Configuration:
-    """What the change in ``entry`` makes of a configuration; the same one if that is impossible."""
+    """Return the configuration after the change in ``entry``, or the same one if the change is invalid."""
     try:
         return changed(configuration, decoded(entry.data))
     except ImpossibleChange:

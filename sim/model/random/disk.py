@@ -1,7 +1,7 @@
-"""A node's disk in the explored world: what is durable, what is being written, what waits to be written.
+"""A node's disk in the model: durable state, the write in flight, and queued writes.
 
-Writes go one after another, each with everything that gathered while the one before was under way, as the
-drivers do it. A crash loses what waits; of the write under way nothing, all, or its first half survives.
+As in the drivers, writes are sequential, and each one batches everything queued during the previous one. A
+crash loses the queued writes and preserves none, all or the first half of the write in flight.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ["Batch", "Disk"]
 
 
 class Batch:
-    """What one write makes durable, in the order asked, and what may be sent after it."""
+    """The updates of one write, in order, and the messages to send once it is durable."""
 
     __slots__ = ("messages", "steps", "under")
 
@@ -55,7 +55,7 @@ class Disk:
         self.hard_state = HardState(1, 0, voters)
 
     def add(self, effects: Effects) -> bool:
-        """Queue an effect's duties; False when there is nothing to write or wait for: messages may go now."""
+        """Queue the effects' writes and messages. Return False if the messages can be sent immediately."""
         nothing = effects.hard_state is None and not effects.entries and effects.install is None
         if nothing and self.under_way is None and self.waiting is None:
             return False
@@ -67,7 +67,7 @@ class Disk:
         return True
 
     def begin(self, current_term: int) -> bool:
-        """Start the next write if there is one and none is under way."""
+        """Start the next write, if one is queued and none is in flight. Return whether it started."""
         if self.under_way is not None or self.waiting is None:
             return False
         self.under_way, self.waiting = self.waiting, None
@@ -75,7 +75,7 @@ class Disk:
         return True
 
     def complete(self) -> Batch:
-        """The write under way is durable."""
+        """Make the write in flight durable and return it."""
         batch = self.under_way
         assert batch is not None
         self.under_way = None
@@ -85,18 +85,18 @@ class Disk:
 
     @property
     def last_index(self) -> int:
-        """The last durable entry."""
+        """The index of the last durable entry."""
         return self.base_index + len(self.entries)
 
     def term_at(self, index: int) -> int:
-        """The term of a durable entry, -1 outside the log."""
+        """Return the term of a durable entry, or -1 outside the log."""
         if index == self.base_index:
             return self.base_term
         held = self.base_index < index <= self.last_index
         return self.entries[index - self.base_index - 1].term if held else -1
 
     def save(self, meta: SnapshotMeta, release: int) -> None:
-        """The state machine is durable as ``meta`` says; the log up to ``release`` is deleted."""
+        """Persist a snapshot described by ``meta`` and compact the log up to ``release``."""
         self.snapshot = meta
         if release > self.base_index:
             self.base_term = self.term_at(release)
@@ -104,7 +104,7 @@ class Disk:
             self.base_index = release
 
     def crash(self, survives: int) -> None:
-        """Lose what waits; of the write under way ``survives`` 0 nothing, 1 all, 2 the first half."""
+        """Drop queued writes. ``survives`` keeps none (0), all (1) or half (2) of the write in flight."""
         batch, self.under_way, self.waiting = self.under_way, None, None
         if batch is None or survives == 0:
             return
@@ -119,7 +119,7 @@ class Disk:
     ) -> None:
         if hard_state is not None:
             self.hard_state = hard_state
-        if install is not None:  # the old log goes with it, at one moment
+        if install is not None:  # atomically discards the old log
             self.snapshot = install
             self.entries = []
             self.base_index, self.base_term = install.index, install.term

@@ -1,6 +1,6 @@
-"""The links between the nodes of the explored world: which are cut, and what begins on each when.
+"""The links between the model's nodes: partitions, delays and the numbering of simultaneous events.
 
-A link is numbered by its ends: sixteen times the sender and the receiver; to 0 go a node's own applications.
+A link's number is 16 * sender + receiver. Receiver 0 stands for the node's own apply operations.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ class Links:
 
     def __init__(self) -> None:
         self.cut_until = [0] * 256  # by link
-        self.slower = [0] * 16  # by receiver: how much longer messages to it take
+        self.slower = [0] * 16  # extra message delay, by receiver
         self._moment = -1
-        self._begun: list[int] = []  # the links of all that has begun at that moment
+        self._begun: list[int] = []  # the link of each event started at that instant
 
     def begun(self, now: int) -> list[int]:
-        """The link of everything that has begun at this very moment; whoever begins more appends its link."""
+        """Return the links of the events started at this instant. The caller appends new ones."""
         if self._moment != now:
             self._moment = now
             self._begun = []
         return self._begun
 
     def begin(self, link: int, now: int) -> int:
-        """Something begins: how many have begun before at this very moment on this link."""
+        """Record an event and return how many have already started on this link at this instant."""
         begun = self.begun(now)
         before = begun.count(link)
         begun.append(link)
         return before
 
     def cut(self, deviation: Action, now: int, end: int) -> None:
-        """Cut one side off, as a PARTITION says; nodes are below ``end``."""
+        """Apply a PARTITION action. Node IDs are less than ``end``."""
         until = now + deviation.amount
         mask, way = deviation.node, deviation.extra
         for one in range(1, end):
@@ -50,6 +50,6 @@ class Links:
                         self.cut_until[link] = until
 
     def heal(self) -> None:
-        """Nothing is cut or slow any more."""
+        """Remove all cuts and delays."""
         self.cut_until = [0] * len(self.cut_until)
         self.slower = [0] * len(self.slower)

@@ -1,7 +1,7 @@
-"""The end of a run: faults stop, a majority chosen at random goes on alone, and it must get on.
+"""The liveness phase of a run: faults stop, and a randomly chosen majority must make progress alone.
 
-Within a bound it must elect a leader, commit something new, and every member among it must learn of that.
-With pre-vote and check-quorum there is one demand more: a leader that all but one follower hear must stay.
+Within a time bound it must elect a leader, commit a new entry and propagate the commit to all its members.
+With PreVote and CheckQuorum, a leader that reaches all but one follower must also remain leader.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from .world import Node, World
 __all__ = ["elect_somebody", "finish"]
 
 _LIVENESS_US = 30_000_000  # a majority alone must commit within this time
-# Without pre-vote it is a matter of chance how soon: a voter that cannot win, because its log is the shorter,
-# may raise the term before the other stands, again and again.
+# Without PreVote, progress is only probabilistic: a voter whose log is too short to win can repeatedly raise
+# the term before an eligible voter campaigns.
 _LIVENESS_BY_CHANCE_US = 180_000_000
 _FINAL_PROPOSALS_US = 400_000
 _SETTLE_US = 1_000_000  # after the last commit, before one follower is cut off from the leader
-_CALM_US = 5_000_000  # without faults it stays for so long at least
+_CALM_US = 5_000_000  # a leader must be stable for this long without faults
 _ELECTION_US = 30_000_000  # a majority whose logs are equal must agree on a leader within this time
-_BRIDGE_US = 4_000_000  # for so long: longer than any election timeout
+_BRIDGE_US = 4_000_000  # duration of the partial partition; longer than any election timeout
 
 
 def finish(world: World) -> None:
-    """Faults end and only a majority goes on: within a bound it must commit something new."""
+    """Stop faults, keep only a majority running, and check that it commits a new entry in time."""
     chosen, calm = _only_a_majority(world)
     bound = _LIVENESS_US if world.settings.pre_vote else _LIVENESS_BY_CHANCE_US
     _commit_something(world, chosen, bound)
@@ -39,31 +39,31 @@ def finish(world: World) -> None:
 
 
 def elect_somebody(world: World) -> None:
-    """Faults end and only a majority goes on: within a bound it must follow one leader, which stays."""
+    """Stop faults, keep only a majority running, and check that it elects a stable leader in time."""
     chosen, _ = _only_a_majority(world)
-    world.until(world.now + _CALM_US)  # what was under way arrives
+    world.until(world.now + _CALM_US)  # let in-flight messages arrive
     end = world.now + _ELECTION_US
     while not _followed(chosen)[0]:
         if world.now >= end:
             side = ", ".join(str(node.node_id) for node in chosen)
-            raise Violation("liveness", f"nodes {side} alone have no leader after {_ELECTION_US // 1000} ms")
+            raise Violation("liveness", f"majority {side} elected no leader in {_ELECTION_US // 1000} ms")
         world.until(world.now + _FINAL_PROPOSALS_US)
     leader, term = _followed(chosen)
     world.until(world.now + _CALM_US)
     if _followed(chosen) != (leader, term):
-        story = f"node {leader}, which leads term {term}, is replaced while everybody hears it"
+        story = f"leader {leader} of term {term} was replaced although no fault was active"
         raise Violation("stable leader", story)
 
 
 def _followed(nodes: list[Node]) -> tuple[int, int]:
-    """The leader of all of them, one of them, and its term; 0 and 0 while there is none."""
+    """Return the (leader, term) that all nodes agree on if that leader is among them, otherwise (0, 0)."""
     leaders = {(node.state.leader_id, node.state.current_term) for node in nodes if node.state is not None}
     leader, term = leaders.pop() if len(leaders) == 1 else (0, 0)
     return (leader, term) if any(node.node_id == leader for node in nodes) else (0, 0)
 
 
 def _only_a_majority(world: World) -> tuple[list[Node], bool]:
-    """End all faults, and stop everybody but a majority; and whether one may be cut off from the leader."""
+    """Heal all faults and stop all but a majority. Return it, and whether to test a partial partition."""
     finale = world.choices.finale(world.now)
     states = [(node.disk, node.state) for node in world.nodes[1:]]
     mask = world.configurations.able(finale.node, states, world.settings.nodes)
@@ -83,7 +83,7 @@ def _only_a_majority(world: World) -> tuple[list[Node], bool]:
 
 
 def _brings_a_change(event: Event) -> bool:
-    """Another configuration is on its way, and those chosen need not be a majority of that one."""
+    """Return whether the event carries a configuration change, which could invalidate the chosen quorum."""
     message = event.message if isinstance(event, Receive) else None
     if isinstance(message, ProposeRequest):
         return bool(message.conf_changes)
@@ -97,14 +97,14 @@ def _commit_something(world: World, chosen: Sequence[Node], bound: int) -> None:
         if world.now >= end:
             side = ", ".join(str(node.node_id) for node in chosen)
             waited = f"{bound // 1000} ms"
-            raise Violation("liveness", f"nodes {side} alone committed nothing in {waited}")
+            raise Violation("liveness", f"majority {side} committed nothing in {waited}")
         for node in chosen:
             world.step(node, Propose((b"final",)))
         world.until(world.now + _FINAL_PROPOSALS_US)
 
 
 def _catch_up(world: World, chosen: Sequence[Node], bound: int) -> None:
-    """Every member among them must learn what has been committed."""
+    """Check that every chosen member learns the commit index in time."""
     goal = len(world.invariants.committed)
     end = world.now + bound
     while True:
@@ -112,7 +112,7 @@ def _catch_up(world: World, chosen: Sequence[Node], bound: int) -> None:
         if not behind:
             return
         if world.now >= end:
-            story = f"nodes {behind} have not learnt of entry {goal} in {bound // 1000} ms"
+            story = f"nodes {behind} did not commit entry {goal} in {bound // 1000} ms"
             raise Violation("liveness", story)
         world.until(world.now + _FINAL_PROPOSALS_US)
 
@@ -123,10 +123,10 @@ def _is_behind(world: World, node: Node, goal: int) -> bool:
 
 
 def _bridge(world: World, chosen: Sequence[Node]) -> None:
-    """Cut one follower off from the leader alone: under pre-vote and check-quorum the leader stays.
+    """Cut the link between the leader and one follower. With PreVote and CheckQuorum the leader must stay.
 
-    What is still under way from the time of the faults is lost first: an operator's late wish for another
-    leader, or a late vote request that such a wish caused, may well end a leader.
+    In-flight messages from the fault phase are dropped first, because a late leadership transfer, or a vote
+    request caused by one, may legitimately depose the leader.
 
     Source: Howard and Abraham 2020, "Raft does not guarantee liveness in the face of network faults".
     """
@@ -135,7 +135,7 @@ def _bridge(world: World, chosen: Sequence[Node]) -> None:
     leaders = [node for node in chosen if node.state is not None and node.state.leadership is not None]
     leader = max(leaders, key=lambda node: node.state.current_term if node.state else 0, default=None)
     if leader is None or leader.state is None or leader.state.applied_index < leader.state.commit_index:
-        return  # a leader that has yet to apply a change may be about to fall by it
+        return  # an unapplied configuration change may be about to remove this leader
     voters = [node.node_id for node in chosen if node.node_id in leader.state.configuration.voters]
     cut = next((node for node in voters if node != leader.node_id), 0)
     if not cut or not world.configurations.decides([node for node in voters if node != cut]):
@@ -146,5 +146,5 @@ def _bridge(world: World, chosen: Sequence[Node]) -> None:
     world.bridged = True
     world.until(world.now + _BRIDGE_US)
     if leader.state.leadership is None or leader.state.current_term != term:
-        story = f"leader {leader.node_id} fell because node {cut} does not hear it, but all others do"
+        story = f"leader {leader.node_id} was deposed although only node {cut} could not reach it"
         raise Violation("stable leader", story)

@@ -1,7 +1,7 @@
-"""Random exploration in several processes.
+"""Random search in multiple processes.
 
-The seeds are dealt out in blocks and the results taken in their order, so what comes of it does not depend on
-the number of processes: the same schedules, the same digest, the same first failure.
+Seeds are distributed in blocks and the results are merged in order, so the schedules, the digest and the
+first failure do not depend on the number of processes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .search import Exploration, explore
 __all__ = ["explore_in_processes"]
 
 _BLOCK = 100  # seeds
-_AHEAD = 3  # blocks in hand for each process
+_AHEAD = 3  # blocks queued per process
 
 
 def explore_in_processes(
@@ -32,17 +32,17 @@ def explore_in_processes(
     strict: bool = True,
     progress: Callable[[int, float], None] | None = None,
 ) -> Exploration:
-    """As ``explore``, in ``jobs`` processes (>= 1); a planted bug is planted in all of them.
+    """Run ``explore`` in ``jobs`` >= 1 processes, which inherit any planted bug.
 
     Args:
-        cpu_seconds: of all processes together at most, looked at after each block; None: no limit.
-        progress: called after each block with the number done and the CPU seconds used.
+        cpu_seconds: Limit on the total CPU time, checked after each block. None means no limit.
+        progress: Called after each block with the number of schedules done and the CPU seconds used.
     """
     work = partial(_explore_block, nodes=nodes, seconds=seconds, strict=strict)
     blocks = _blocks(first_seed, schedules)
     waiting: deque[Future[Exploration]] = deque()
     found = Exploration(first_seed, 0, 0.0, 0.0, 0, "0" * 16, None)
-    at_once = (signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends them, whatever they are at
+    at_once = (signal.SIGINT, signal.SIG_DFL)  # Ctrl-C kills the workers immediately
     with ProcessPoolExecutor(
         jobs, mp_context=get_context("fork"), initializer=signal.signal, initargs=at_once
     ) as pool:
@@ -64,7 +64,7 @@ def explore_in_processes(
 
 
 def _blocks(first_seed: int, schedules: int | None) -> Iterator[tuple[int, int]]:
-    """First seed and number of seeds of each block."""
+    """Yield (first seed, number of seeds) for each block."""
     done = 0
     while schedules is None or done < schedules:
         size = _BLOCK if schedules is None else min(_BLOCK, schedules - done)

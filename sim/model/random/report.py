@@ -1,4 +1,4 @@
-"""A random search for the command line: its progress, what it found, and the command that shows it again."""
+"""Command-line output of the random search: progress, results and a replay command."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ from .tracing import trace_schedule
 __all__ = ["Output", "replay_schedule", "schedule_from_text", "schedule_to_text", "search_at_random"]
 
 _DEFAULT_SCHEDULES = 1000
-_LINE_EVERY = 10_000  # schedules between two lines where there is no terminal
+_LINE_EVERY = 10_000  # schedules between progress lines when stderr is not a terminal
 
 
 class Output(msgspec.Struct, frozen=True):
-    """How to tell what was found."""
+    """Output options."""
 
-    mutation: str | None  # the planted bug, to be named in the command that shows a failure again
-    trace: str | None  # the file for the trace
+    mutation: str | None  # the planted bug, for the replay command
+    trace: str | None  # path of the trace file
     as_json: bool
 
 
 def schedule_to_text(schedule: Schedule) -> str:
-    """A schedule as one word, fit for a command line."""
+    """Encode a schedule as a single command-line argument."""
     return base64.urlsafe_b64encode(msgspec.msgpack.encode(schedule)).decode().rstrip("=")
 
 
 def schedule_from_text(text: str) -> Schedule:
-    """The schedule of ``schedule_to_text``.
+    """Decode the result of ``schedule_to_text``.
 
     Raises:
-        ValueError: the text is not such a schedule.
+        ValueError: The text is not an encoded schedule.
     """
     try:
         data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
@@ -64,15 +64,15 @@ def search_at_random(
     strict: bool,
     jobs: int,
 ) -> int:
-    """Explore, shrink what fails, and tell it.
+    """Run the random search, shrink the first failure and print the result.
 
     Args:
-        seed: the first one; None: pick one.
-        schedules: how many at most; None: a thousand, or no limit when ``minutes`` is given.
-        minutes: of CPU time at most; None: no limit.
+        seed: The first seed. None picks a random one.
+        schedules: Maximum number of schedules. None means 1,000, or unlimited if ``minutes`` is given.
+        minutes: CPU time limit. None means no limit.
 
     Returns:
-        The exit code: 0 all valid, 1 a violation.
+        The exit code: 0 if all schedules are valid, 1 for a violation.
     """
     if seed is None:
         seed = random.SystemRandom().randrange(1 << 32)
@@ -102,7 +102,7 @@ def search_at_random(
 
 
 def replay_schedule(schedule: Schedule, output: Output) -> int:
-    """Run one schedule and tell what comes of it; the exit code as for ``search_at_random``."""
+    """Replay one schedule, print the result and return the exit code, as ``search_at_random`` does."""
     _write_trace(schedule, output)
     outcome = replay(schedule)
     verdict = "valid" if outcome.valid else "invalid"
@@ -143,7 +143,7 @@ def _again(schedule: Schedule, output: Output) -> str:
 
 @contextmanager
 def _progress(schedules: int | None, quiet: bool) -> Iterator[Callable[[int, float], None] | None]:
-    """A bar on a terminal, else a line now and then; both on standard error."""
+    """Report progress on standard error: a bar on a terminal, otherwise periodic lines."""
     if quiet:
         yield None
     elif not sys.stderr.isatty():
@@ -165,7 +165,7 @@ def _line(done: int, used: float) -> None:
 
 
 def _speed(done: int, used: float) -> str:
-    return f"{done} schedules, {done / max(used, 1e-9):.0f} a CPU second"
+    return f"{done} schedules, {done / max(used, 1e-9):.0f} per CPU second"
 
 
 def _as_dict(found: Exploration, short: SearchResult | None, output: Output) -> dict[str, object]:
@@ -189,16 +189,16 @@ def _tell(found: Exploration, short: SearchResult | None, output: Output) -> Non
     speed = found.schedules / max(found.cpu_seconds, 1e-9)
     click.echo(
         f"{found.schedules} schedules, {found.virtual_seconds:.0f} virtual seconds in "
-        f"{found.cpu_seconds:.1f} CPU seconds ({speed:.0f} schedules a second), digest {found.digest}"
+        f"{found.cpu_seconds:.1f} CPU seconds ({speed:.0f} schedules/s), digest {found.digest}"
     )
     if short is None:
         click.echo("valid")
         return
     assert found.failure is not None
-    click.echo(f"invalid: seed {short.seed} breaks {short.rule}")
+    click.echo(f"invalid: seed {short.seed} violates {short.rule}")
     click.echo(f"  {short.text}")
     before, after = len(found.failure.schedule.deviations), len(short.schedule.deviations)
-    click.echo(f"shrunk from {before} deviations to {after}:")
+    click.echo(f"shrunk from {before} actions to {after}:")
     for deviation in short.schedule.deviations:
         click.echo(f"  {describe(deviation)}")
-    click.echo(f"see it again: {_again(short.schedule, output)}")
+    click.echo(f"reproduce with: {_again(short.schedule, output)}")

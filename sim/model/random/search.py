@@ -1,7 +1,7 @@
-"""Random exploration: run schedules drawn from seeds, judge them, shrink and replay those that fail.
+"""Random search: generate schedules from seeds, run and check them, and replay failures.
 
-Everything a run does follows from its ``Settings`` and ``Choices``, so the same seed gives the same digest
-in any process, and a recorded schedule gives the digest of the run it was recorded from.
+A run is determined by its ``Settings`` and ``Choices``. The same seed gives the same digest in any process,
+and replaying a recorded schedule reproduces the original digest.
 """
 
 from __future__ import annotations
@@ -22,40 +22,42 @@ __all__ = ["Exploration", "SearchResult", "explore", "outcome_of", "replay", "ru
 
 
 class SearchResult(msgspec.Struct, frozen=True):
-    """What one schedule came to."""
+    """The result of one schedule."""
 
     seed: int
     valid: bool
-    rule: str  # of the violation; "" when valid
+    rule: str  # the violated rule; "" if valid
     text: str
-    digest: str  # hexadecimal, of every step's visible state
+    digest: str  # hex digest of the visible state after every step
     virtual_us: int
     steps: int
     schedule: Schedule
 
 
 class Exploration(msgspec.Struct, frozen=True):
-    """What a search came to; ``failure`` is the first failing schedule, if one was found."""
+    """The result of a search. ``failure`` is the first failing schedule, or None."""
 
     first_seed: int
     schedules: int
     cpu_seconds: float
     virtual_seconds: float
     steps: int
-    digest: str  # over the digests of all schedules, whatever their order
+    digest: str  # order-independent digest of all schedules
     failure: SearchResult | None
 
 
 def run_seed(
     seed: int, *, nodes: int = 5, seconds: float = 8.0, strict: bool = True, recorder: Recorder | None = None
 ) -> SearchResult:
-    """Run the random schedule of ``seed``: ``seconds`` of virtual time with faults, then the finale."""
+    """Run the random schedule of ``seed``: ``seconds`` of virtual time with faults, then the liveness
+    phase.
+    """
     settings = draw_settings(seed, nodes, seconds, strict)
     return _run(settings, RandomChoices(settings), recorder)
 
 
 def replay(schedule: Schedule, recorder: Recorder | None = None) -> SearchResult:
-    """Run a schedule given as data."""
+    """Replay a schedule."""
     return _run(schedule.settings, FixedChoices(schedule), recorder)
 
 
@@ -64,7 +66,7 @@ def _run(settings: Settings, choices: Choices, recorder: Recorder | None) -> Sea
 
 
 def outcome_of(world: World, end: Callable[[World], None] = finish) -> SearchResult:
-    """Run a world, and let ``end`` judge how it gets on without faults."""
+    """Run a world's fault phase, then the liveness check ``end``, and return the result."""
     rule = text = ""
     try:
         world.run()
@@ -89,10 +91,10 @@ def explore(
     """Run the schedules of consecutive seeds until one fails or a limit is reached.
 
     Args:
-        schedules: how many at most; None: no such limit.
-        cpu_seconds: how long at most, in this process' CPU time; None: no such limit.
-        seconds: virtual time with faults in each schedule.
-        progress: called after each schedule with the number done and the CPU seconds used.
+        schedules: Maximum number of schedules. None means no limit.
+        cpu_seconds: CPU time limit for this process. None means no limit.
+        seconds: Length of each schedule's fault phase in virtual time.
+        progress: Called after each schedule with the number done and the CPU seconds used.
     """
     start = time.process_time()
     done = steps = virtual_us = mixed = 0

@@ -1,10 +1,9 @@
-"""Shrinking: which few deviations does a failure really need?
+"""Shrink a failing schedule by delta debugging.
 
-Delta debugging over the list of deviations: leave out ever smaller groups as long as the run still breaks
-the same rule, until no single deviation can be left out. A run that violates stops at once, so the tries
-are cheap and become cheaper as the schedule shrinks. Settings that were drawn away from the shipped ones go
-back to them, and nodes go altogether, where the failure allows it. Then what is left becomes less by
-changing it: several proposals of one node become one of several entries, two cuts become a longer one.
+Ever smaller groups of actions are removed as long as the run violates the same rule, until no single action
+can be removed. A run stops at its first violation, so attempts are cheap and get cheaper as the schedule
+shrinks. Where the failure persists, settings are then reset to their defaults and nodes are removed. Finally,
+actions are merged: several proposals on a node become one batch, and two partitions become a longer one.
 
 Source: Zeller and Hildebrandt 2002, "Simplifying and isolating failure-inducing input".
 """
@@ -60,7 +59,7 @@ class _Search:
         self.run = run
 
     def accepts(self, settings: Settings, deviations: tuple[Action, ...]) -> bool:
-        """Whether this smaller schedule breaks the same rule; if so it is the new best."""
+        """Return whether a candidate violates the same rule, and if so make it the new best."""
         if self.runs_left <= 0:
             return False
         self.runs_left -= 1
@@ -75,24 +74,24 @@ def shrink(
     failure: SearchResult, max_runs: int = 3000, *, plain: Settings = _SHIPPED, fewest: int = 1,
     run: Callable[[Schedule], SearchResult] = replay,
 ) -> SearchResult:  # fmt: skip
-    """Find a short schedule that breaks the same rule as ``failure`` (a run that was not valid).
+    """Find a short schedule that violates the same rule as ``failure``.
 
-    Planted bugs must still be planted while this runs.
+    Any planted bug must still be active during this call.
 
     Args:
-        max_runs: how many schedules to try at most.
-        plain: settings to go back to where the failure allows it.
-        fewest: nodes to leave at least.
-        run: what runs a schedule.
+        max_runs: Maximum number of schedules to try.
+        plain: The default settings to shrink toward.
+        fewest: Minimum number of nodes.
+        run: Runs a schedule.
 
     Returns:
-        The outcome of the shortest schedule found, which replays from its ``schedule`` alone.
+        The result of the shortest schedule found, which is reproducible from its ``schedule`` alone.
 
     Raises:
-        ValueError: ``failure`` is valid, or its schedule does not fail again.
+        ValueError: ``failure`` is valid or does not reproduce.
     """
     if failure.valid or run(failure.schedule).rule != failure.rule:
-        raise ValueError(f"need a run that fails again, got seed {failure.seed}: {failure.rule or 'valid'}")
+        raise ValueError(f"need a reproducible failure, got seed {failure.seed}: {failure.rule or 'valid'}")
     search = _Search(failure, max_runs, plain, fewest, run)
     _leave_out(search)
     _plain_settings(search)
@@ -149,7 +148,7 @@ def _names(deviation: Action, node: int) -> bool:
 
 
 def _merge(search: _Search) -> None:
-    """Put one deviation in the place of two as long as that fails, too."""
+    """Merge pairs of actions as long as the failure persists."""
     merged = True
     while merged and search.runs_left > 0:
         merged = False

@@ -1,7 +1,7 @@
-"""A schedule's run as a trace, for ``tercet trace`` and its player.
+"""Record a schedule's run as a trace for ``tercet trace`` and its player.
 
-The bytes are those of ``core.trace``: every step of every node, and a note for each deviation where it
-bites. A trace of a run with a planted bug no longer verifies against the shipped core, and says where.
+The format is that of ``core.trace``: every step of every node, and a note wherever an action takes effect. A
+trace recorded with a planted bug fails verification against the production core at the first differing step.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ _KINDS = {
 
 
 class ScheduleRecorder:
-    """Records a run of a ``World``; ``chunks`` are the trace's bytes so far."""
+    """Records a run of a ``World``. ``chunks`` holds the encoded trace so far."""
 
     def __init__(self, settings: Settings, *, program: str, world: str, comment: str) -> None:
         self._encoder = TraceEncoder()
         members = tuple((node, f"n{node}") for node in range(1, settings.nodes + 1))
         header = Header(program=program, world=world, seed=settings.seed, members=members, comment=comment)
         self.chunks = [self._encoder.begin(header)]
-        self._cuts: list[tuple[int, str]] = []  # when each is over, and what was said of it
+        self._cuts: list[tuple[int, str]] = []  # active partitions: (end time, note text)
 
     def step(self, now_us: int, event: Event | None, effects: Effects, state: RaftState) -> None:
         self._heal(now_us)
         self.chunks.append(self._encoder.record(now_us * 1000, event, effects, state))
 
     def say(self, now_us: int, text: str, node: int = 0) -> None:
-        """A note of another kind than a fault, e.g. what was found."""
+        """Add a note that is not a fault, such as a violation."""
         self.chunks.append(self._encoder.note(now_us * 1000, "other", text, node))
 
     def note(self, now_us: int, deviation: Action) -> None:
@@ -47,7 +47,8 @@ class ScheduleRecorder:
         if act in (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY):
             node = deviation.node // 16
         kind, text = _KINDS.get(act, "fault"), what_happens(deviation)
-        if act == ActionKind.PARTITION and not deviation.extra:  # drawn, by the words of other worlds
+        # use the nemesis's wording, which the player draws
+        if act == ActionKind.PARTITION and not deviation.extra:
             text = f"partition {', '.join(f'n{each}' for each in members_of(deviation.node))}"
             self._cuts.append((now_us + deviation.amount, text))
         if act == ActionKind.FINALE:
@@ -66,10 +67,10 @@ def trace_schedule(schedule: Schedule, comment: str = "") -> tuple[SearchResult,
     """Replay ``schedule`` and record it.
 
     Args:
-        comment: for the header, e.g. the command that repeats the run.
+        comment: Text for the header, e.g. the command that reproduces the run.
 
     Returns:
-        The outcome and the bytes of the trace file; the trace ends where a violation was found.
+        The result and the encoded trace, which ends at the violation if there is one.
     """
     recorder = ScheduleRecorder(
         schedule.settings, program="tercet sim explore", world="explored", comment=comment

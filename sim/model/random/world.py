@@ -1,12 +1,11 @@
-"""One run of the explored world: the pure core of every node under one heap of events.
+"""One run of the model: the pure Raft core of every node, driven by a single event heap.
 
-No drivers, no codec, no coroutines: an event is a tuple in a heap, ordered by virtual time and then by the
-order in which it was put there. Everything that is not the quiet course comes from ``Choices``. After
-every step the invariants of ``sim.checkers.invariants`` are checked; ``finale`` says what must happen at the
-end.
+There are no drivers, codecs or coroutines. An event is a tuple, ordered by virtual time and then by
+insertion. All faults and client requests come from ``Choices``. The invariants in ``sim.checkers.invariants``
+are checked after every step, and ``liveness`` runs the final phase.
 
-Times are even numbers of microseconds for everything that follows from something else, and odd ones for
-acts, so that an act never ties with another event and leaving one out does not reorder the rest.
+Actions happen at odd microseconds and all derived events at even ones, so an action never ties with another
+event, and removing one does not reorder the rest.
 """
 
 from __future__ import annotations
@@ -63,37 +62,37 @@ __all__ = ["TICK_US", "Core", "Node", "Recorder", "World"]
 TICK_US = 100_000
 _MASK = (1 << 64) - 1
 _TICK, _DELIVER, _WRITTEN, _APPLIED, _RESTART, _POWER_CUT, _ANSWER, _ACT, _END = range(9)
-_TRANSFER_FACTOR = 5  # a snapshot takes so many times the latency of a message
+_TRANSFER_FACTOR = 5  # snapshot transfer time, in message latencies
 _MIX = 0x9E3779B97F4A7C15
-_SPECIAL = (AppendReply, VoteReply, VoteRequest, SnapshotRequest)  # messages that are more than passed on
+_SPECIAL = (AppendReply, VoteReply, VoteRequest, SnapshotRequest)  # need more than plain delivery
 _TICKED = Tick()
 
 
 class Recorder(Protocol):
-    """Told everything that happens; must not change anything."""
+    """A read-only observer of a run."""
 
     def step(self, now_us: int, event: Event | None, effects: Effects, state: RaftState) -> None:
-        """A step that led to ``state``; ``event`` None: a life begins."""
+        """Record a step that produced ``state``. ``event`` is None when a node starts."""
 
     def note(self, now_us: int, deviation: Action) -> None:
-        """A deviation bites now."""
+        """Record that an action takes effect."""
 
 
 class Core(Protocol):
-    """What the nodes run: ``tercet.core.raft``, or something with the same two functions."""
+    """The Raft implementation under test: ``tercet.core.raft``, or any object with these two functions."""
 
     def restart(
         self, config: Config, hard_state: HardState, entries: tuple[Entry, ...], applied: int,
         snapshot: SnapshotMeta | None, /, *, base_term: int,
     ) -> RaftState:  # fmt: skip
-        """A life begins with what the disk holds; ``ValueError``: nobody could begin with that."""
+        """Return a node's initial state from its disk. Raise ``ValueError`` if the contents are invalid."""
 
     def step(self, state: RaftState, event: Event, /) -> Transition:
-        """What ``event`` makes of a node. Whatever is raised is a violation, or one of its own."""
+        """Apply ``event`` to a node. Any exception is reported as a violation."""
 
 
 class Node:
-    """One node: its core while it is up, its disk always."""
+    """One node: its disk and, while it is up, its Raft state."""
 
     __slots__ = (
         "applied",
@@ -112,21 +111,21 @@ class Node:
         self.node_id = node_id
         self.state: RaftState | None = None
         self.disk = Disk()
-        self.life = 0  # counts restarts: what an earlier life scheduled is void
+        self.life = 0  # incarnation number; events of earlier incarnations are ignored
         self.applied = 0
-        self.apply_end = 0  # when the last application under way ends
+        self.apply_end = 0  # when the last apply in flight completes
         self.paused_until = 0
         self.tick_us = TICK_US
-        self.digest_mixed = self.digest_added = 0  # what is visible of ``state``, for the world's digest
+        self.digest_mixed = self.digest_added = 0  # the node's contribution to the digest
 
     def show(self, state: RaftState) -> None:
-        """What is visible of the node is now that of ``state``."""
+        """Update the node's contribution to the digest from ``state``."""
         self.digest_mixed = (self.node_id << 52) + (state.log.last_index << 32)
         self.digest_added = state.current_term + (state.commit_index << 20) + (state.role << 56)
 
 
 class World:
-    """The nodes, the heap and the clock of one run; ``run`` raises ``Violation`` or returns."""
+    """The nodes, event heap and clock of one run."""
 
     def __init__(
         self, settings: Settings, choices: Choices, recorder: Recorder | None = None, core: Core = raft
@@ -143,21 +142,21 @@ class World:
         self.digest = settings.seed & _MASK
         self.nodes = [Node(node_id) for node_id in range(settings.nodes + 1)]  # position 0 is unused
         self._heap: list[tuple[int, int, int, int, Any]] = []
-        self._place = count(1).__next__  # among the events of one moment
+        self._place = count(1).__next__  # tie-breaker for simultaneous events
         self.links = Links()
-        self._leader = 0  # the newest leader elected
+        self._leader = 0  # the most recently elected leader
         self._proposals = 0
         self._reads = 0
         self.faults = True
-        self.bridged = False  # links are cut although faults have ended
+        self.bridged = False  # links are cut during the liveness phase
 
     # --- the run ---------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Run the phase with faults; ``finale.finish`` ends a run.
+        """Run the fault phase. ``liveness.finish`` runs the liveness phase.
 
         Raises:
-            Violation: a property does not hold; the world stays as it was at that moment.
+            Violation: A property was violated. The world is left in the state at the violation.
         """
         drift = self.settings.drift_permille
         for node in self.nodes[1:]:
@@ -171,12 +170,12 @@ class World:
         self.until(self.settings.duration_us)
 
     def lose_under_way(self, which: Callable[[Event], bool]) -> None:
-        """Messages that have not arrived yet are lost, however late they were meant to come."""
+        """Drop all in-flight messages that match ``which``, including delayed ones."""
         self._heap[:] = [event for event in self._heap if event[2] != _DELIVER or not which(event[4])]
         heapify(self._heap)
 
     def until(self, end: int) -> None:
-        """Let everything happen that is due before ``end``."""
+        """Process all events that are due before ``end``."""
         heap, nodes, place = self._heap, self.nodes, self._place
         heappush(heap, (end, -1, _END, 0, None))
         while True:
@@ -197,7 +196,7 @@ class World:
                 self._dispatch(kind, node, load)
 
     def _dispatch(self, kind: int, node: Node, load: Any) -> None:
-        """Let anything else happen than a tick or a delivery."""
+        """Process an event other than a tick or a delivery."""
         if kind == _WRITTEN:
             if load == node.life and node.state is not None:
                 self._written(node)
@@ -220,10 +219,10 @@ class World:
     def _push(self, at: int, kind: int, node_id: int, load: Any) -> None:
         heappush(self._heap, (at, self._place(), kind, node_id, load))
 
-    # --- one step and its duties -----------------------------------------------------------------------
+    # --- steps and effects -----------------------------------------------------------------------------
 
     def step(self, node: Node, event: Event) -> None:
-        """Let ``event`` happen to a node that is up, and begin what it owes for it."""
+        """Apply ``event`` to a running node, check the invariants and start the effects."""
         before = node.state
         assert before is not None
         self.steps += 1
@@ -233,7 +232,7 @@ class World:
             if self.recorder is not None:
                 self.recorder.step(self.now, event, NO_EFFECTS, before)
             raise
-        except Exception as error:  # whatever the core raises is a finding, not a failure of ours
+        except Exception as error:  # any exception from the core is a violation
             raise _finding(node.node_id, event, error) from error
         node.state = after
         changed = (
@@ -254,7 +253,7 @@ class World:
             changed
             or after.leadership is not before.leadership
             or after.persisted_index != before.persisted_index
-        ):  # else there is nothing new to check
+        ):  # otherwise there is nothing new to check
             self.invariants.observe(node.node_id, after, effects)
 
     def _do(self, node: Node, effects: Effects) -> None:
@@ -319,7 +318,7 @@ class World:
         self._push(node.apply_end, _APPLIED, node.node_id, (node.life, last.index))
 
     def _applied(self, node: Node, index: int) -> None:
-        """The state machine has got so far; now and then it is made durable and the log cut."""
+        """Report an applied index, and periodically take a snapshot and compact the log."""
         state = node.state
         assert state is not None
         if state.installing is not None or index <= state.applied_index:
@@ -338,7 +337,7 @@ class World:
         self.step(node, SnapshotReady(meta, release))
 
     def _send_snapshot(self, message: SnapshotRequest) -> None:
-        """A connection of its own carries the snapshot; both ends learn how it ended."""
+        """Send a snapshot on a separate connection, and report the result to the sender."""
         link = message.sender * 16 + message.to
         took = self.settings.latency_us * _TRANSFER_FACTOR
         lost = False
@@ -399,7 +398,7 @@ class World:
             heappush(heap, (arrival + slower[to], place(), _DELIVER, to, Receive(message)))
 
     def _check_promise(self, node: Node, message: Message) -> None:
-        """A vote or an acknowledgement leaves: what it promises must be on the disk."""
+        """Check that an outgoing vote or acknowledgment is backed by durable state."""
         disk = node.disk
         durable = disk.hard_state
         if vote := voted_for(message):
@@ -417,10 +416,10 @@ class World:
             if isinstance(message, AppendReply):
                 what = f"entries up to {message.match_index}"
             held = f"term {durable.current_term}, vote {durable.voted_for} and a log up to {disk.last_index}"
-            told = f"node {message.sender} promises node {message.to} {what} in term {message.term}"
-            raise Violation("promise before disk", f"{told}, and has {held} on disk")
+            told = f"node {message.sender} confirmed {what} to node {message.to} in term {message.term}"
+            raise Violation("promise before disk", f"{told}, but has {held} on disk")
 
-    # --- acts ------------------------------------------------------------------------------------------
+    # --- actions ---------------------------------------------------------------------------------------
 
     def _next_act(self) -> None:
         deviation = self.choices.next_act(self.now, self._leader)
@@ -464,7 +463,7 @@ class World:
                 self._hurry(other, deviation.amount)
 
     def note(self, deviation: Action) -> None:
-        """Tell the recorder that a deviation bites."""
+        """Notify the recorder that an action takes effect."""
         if self.recorder is not None:
             self.recorder.note(self.now, deviation)
 
@@ -483,7 +482,7 @@ class World:
             self._push((self.now | 1) - 1 + deviation.amount, _RESTART, node.node_id, node.life)
 
     def _wipe(self, node: Node, deviation: Action) -> None:
-        """Give a node an empty disk; refused unless nobody counts with it and it never promised a vote."""
+        """Wipe a node's disk, unless it is a member, was ever a voter, or a leader still tracks it."""
         node_id = node.node_id
         if self.configurations.has_voted(node_id) or self.configurations.is_member(node_id):
             return
@@ -495,7 +494,7 @@ class World:
         self._push((self.now | 1) - 1 + deviation.amount, _RESTART, node.node_id, node.life)
 
     def stop(self, node: Node, extra: int) -> None:
-        """End a life of ``node``; ``extra`` as for CRASH."""
+        """Crash ``node``. ``extra`` is as for CRASH."""
         if node.state is not None:
             for other in self.nodes[1:]:
                 if other is not node:
@@ -508,11 +507,11 @@ class World:
         node.state = None
         node.life += 1
         node.disk.crash(extra % 3)
-        if extra < 3:  # the state machine was in memory; else it is as durable as the log
+        if extra < 3:  # the state machine was in memory; otherwise it is as durable as the log
             node.applied = 0 if node.disk.snapshot is None else node.disk.snapshot.index
 
     def start(self, node: Node) -> None:
-        """Begin a life of ``node`` from its disk."""
+        """Start an incarnation of ``node`` from its disk."""
         settings = self.settings
         config = Config(
             node_id=node.node_id,
@@ -547,15 +546,15 @@ class World:
 
 
 def _is_durable(node: Node, reply: AppendReply) -> bool:
-    """Whether the disk holds what a node acknowledges: not some log of that length, but that very one."""
+    """Return whether the disk has the acknowledged entries, not merely a log of that length."""
     disk, state, index = node.disk, node.state, reply.match_index
     if state is None or state.current_term != reply.term or index < state.log.base_index:
-        return disk.last_index >= index  # the log in memory is not the one of the acknowledgement any more
+        return disk.last_index >= index  # the in-memory log has changed since the acknowledgment
     return index <= disk.base_index or disk.term_at(index) == state.log.term_at(index)
 
 
 def _counted_by(state: RaftState) -> tuple[int, ...]:
-    """The members a node counts with as long as it may lead."""
+    """Return the members that a node tracks as leader, or () if it is not a leader."""
     return state.configuration.members if state.leadership is not None else ()
 
 

@@ -1,6 +1,7 @@
-"""Plays in words: a few members, messages that move only when told, and the shipped core.
+"""Transcripts: scripted, data-driven runs of the Raft core with explicit message delivery.
 
-Tests, lessons and "what if?" speak this one language; ``tests/core/transcripts/README.md`` teaches it.
+Tests, lessons and the player's "what if?" feature share this command language. See
+``tests/core/transcripts/README.md``.
 """
 
 from .commands import Transcript, run_file

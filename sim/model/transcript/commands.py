@@ -1,35 +1,35 @@
-"""The language of transcripts: one command a line, a few words each.
+"""The transcript command language, with one command per line.
 
-A transcript is a list of blocks: comment lines, one or more commands, ``----``, and what they print. Disks
-are instant unless ``disk hold`` says otherwise; messages move only when told.
+A transcript is a list of blocks: comment lines, one or more commands, ``----``, and their output. Writes
+complete immediately except after ``disk hold``, and messages are delivered only on command.
 
     cluster 1 2 3 [learners=4,5] [bootstrap=yes] [seed=7] [pre_vote=no] [check_quorum=no] ...
                                              any other setting of ``Config``, yes or no, or a number;
                                              bootstrap: the voters are the log's first entry, applied
-    join NODE ...                            new nodes that are members of nothing yet
-    holds NODE TERM ... [in=TERM]            it starts anew with empty entries of these terms, in that term
-    tick NODE [TIMES] | campaign NODE        the second ticks until the timeout has passed
+    join NODE ...                            add nodes that are not yet members
+    holds NODE TERM ... [in=TERM]            restart with empty entries of these terms, in the given term
+    tick NODE [TIMES] | campaign NODE        campaign ticks until the election timeout fires
     propose NODE DATA ... | read NODE CONTEXT
     change NODE [auto|implicit|explicit] +4 ~5 -1       add a voter, add a learner, remove; or: leave
-    transfer NODE TARGET                     0: to whoever is most up to date
-    compact NODE [KEEP]                      snapshot of what is applied; only KEEP entries stay
-    report FROM->TO ok|failed                how sending the last snapshot ended
+    transfer NODE TARGET                     0: to the most up-to-date follower
+    compact NODE [KEEP]                      snapshot the applied state and retain KEEP entries
+    report FROM->TO ok|failed                the result of the last snapshot transfer
     unreachable NODE MEMBER
-    deliver [FROM->TO] | settle              one message; or all until nothing moves
-                                             FROM->TO#2: the second oldest on that way
-    go [STEPS]                               as time goes by: the oldest message; without one everybody ticks
-                                             until somebody sends
-    drop FROM->TO | duplicate FROM->TO | late FROM->TO       the last: behind all that is under way now
-    lose                                     all messages under way
-    cut NODE ... | cut NODE ... | NODE ... | heal    the second: only between the two sides
+    deliver [FROM->TO] | settle              one message; or all until none is in flight
+                                             FROM->TO#2: the second oldest on that link
+    go [STEPS]                               deliver the oldest message; if there is none, tick all nodes
+                                             until one sends
+    drop FROM->TO | duplicate FROM->TO | late FROM->TO       late moves it to the end of the queue
+    lose                                     drop all in-flight messages
+    cut NODE ... | cut NODE ... | NODE ... | heal    with |, cut only between the two sides
     disk hold NODE | disk release NODE
     apply hold NODE | apply release NODE     the state machine
-    apply refuse INDEX                       every state machine refuses the change in that entry
+    apply refuse INDEX                       every state machine rejects the change in that entry
     install hold NODE | install release NODE           loading a snapshot
-    crash NODE | restart NODE | wipe NODE    the last: it starts again, with an empty disk
-    without RULE                             from now on the core lacks a rule
+    crash NODE | restart NODE | wipe NODE    wipe restarts the node with an empty disk
+    without RULE                             disable a rule of the core from now on
     log | state | members | progress NODE | digest NODE
-    quietly COMMAND ...                      whatever the command prints is left out
+    quietly COMMAND ...                      suppress the command's output
 """
 
 from __future__ import annotations
@@ -73,25 +73,25 @@ from .format import change_of, configuration_text, entry_text, message_text
 
 __all__ = ["Transcript", "Without", "no_such_rule", "run_file"]
 
-#: No single command may do more than this, so that a slip cannot run for ever.
+#: Limit on the steps of a single command, so that a typo cannot run forever.
 MOST_STEPS = 10_000
 
 
-#: Gives the context in which the core lacks the rule of that name, or raises ``BadCommand``.
+#: Returns a context manager that disables the named rule in the core, or raises ``BadCommand``.
 Without: TypeAlias = Callable[[str], AbstractContextManager[None]]
 
 
 def no_such_rule(name: str) -> AbstractContextManager[None]:
-    """The core as it is: every rule holds."""
-    raise BadCommand(f"no rule {name!r} can be taken away here")
+    """Reject every rule name. This is the default ``Without``."""
+    raise BadCommand(f"rule {name!r} cannot be disabled here")
 
 
 class Transcript:
-    """Runs commands in a room.
+    """Runs commands in an ``InteractionEnv``.
 
     Args:
-        room: a new one by default.
-        without: for the command of that name; by default no rule can be taken away.
+        room: The environment. Defaults to a new one.
+        without: Implements the ``without`` command. By default, no rule can be disabled.
     """
 
     def __init__(
@@ -108,10 +108,10 @@ class Transcript:
         }
 
     def run(self, commands: Iterable[str]) -> str:
-        """Run commands and return what they print; ``ok`` for nothing.
+        """Run commands and return their output, or ``ok`` if there is none.
 
         Raises:
-            BadCommand: a command cannot be done; those before it are.
+            BadCommand: A command failed. Earlier commands remain in effect.
         """
         lines: list[str] = []
         self.room.lines = lines
@@ -127,7 +127,7 @@ class Transcript:
 
     @contextmanager
     def context(self) -> Iterator[None]:
-        """Inside it the core lacks the rules that this transcript took away."""
+        """Disable, for the duration of the body, the rules that this transcript has removed."""
         with ExitStack() as stack:
             for rule in self.lacks:
                 stack.enter_context(self._without(rule))
@@ -142,19 +142,19 @@ class Transcript:
             except BadCommand as problem:
                 raise BadCommand(f"{command!r}: {problem}") from None
             except (ValueError, IndexError, msgspec.MsgspecError) as problem:
-                raise BadCommand(f"{command!r} is not understood: {problem}") from None
+                raise BadCommand(f"cannot parse {command!r}: {problem}") from None
 
     def _way(self, word: str) -> tuple[int, int]:
         sender, arrow, to = word.partition("->")
         if not arrow:
-            raise BadCommand(f"{word!r} names no way; write it as 1->2")
+            raise BadCommand(f"{word!r} is not a link; write it as 1->2")
         return self.room.node(sender), self.room.node(to)
 
     def _take(self, word: str) -> Message:
         way, _, place = word.partition("#")
         return self.room.take(*self._way(way), int(place or 1))
 
-    # --- who there is ---------------------------------------------------------------------------------
+    # --- nodes ----------------------------------------------------------------------------------------
 
     def _do_cluster(self, words: list[str]) -> None:
         voters = tuple(int(word) for word in words if "=" not in word)
@@ -225,7 +225,7 @@ class Transcript:
             self.room.note("crash", f"{self.room.name(node_id)} loses its disk", node_id)
             self._add(node_id)
 
-    # --- what clients, clocks and operators want ----------------------------------------------------------
+    # --- client requests, ticks and administration --------------------------------------------------------
 
     def _do_tick(self, words: list[str]) -> None:
         node_id = self.room.node(words[0])
@@ -270,7 +270,7 @@ class Transcript:
 
     def _do_deliver(self, words: list[str]) -> None:
         if not words and not self.room.bag:
-            raise BadCommand("no message is under way")
+            raise BadCommand("no message is in flight")
         self.room.give(self._take(words[0]) if words else self.room.bag.pop(0))
 
     def _do_settle(self, words: list[str]) -> None:
@@ -278,7 +278,7 @@ class Transcript:
             if not self.room.bag:
                 return
             self.room.give(self.room.bag.pop(0))
-        raise BadCommand("messages without end")
+        raise BadCommand("messages are still in flight after 1000 deliveries")
 
     def _do_go(self, words: list[str]) -> None:
         for _ in range(_times(words[0]) if words else 1):
@@ -288,7 +288,7 @@ class Transcript:
                 self._wait()
 
     def _wait(self) -> None:
-        """Everybody ticks until somebody has something to say, or nobody has for long."""
+        """Tick all running nodes until one sends a message, for at most 50 ticks."""
         for _ in range(50):
             for node_id, peer in self.room.peers.items():
                 if peer.state is not None:
@@ -359,7 +359,7 @@ class Transcript:
             self.lacks[rule] = None
         self.room.note("rule", f"from now on without: {rule}")
 
-    # --- what there is now ------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------------
 
     def _do_log(self, words: list[str]) -> None:
         for node_id, peer in self.room.peers.items():
@@ -390,7 +390,7 @@ class Transcript:
     def _do_progress(self, words: list[str]) -> None:
         state = self.room.running(self.room.node(words[0]))
         if state.leadership is None:
-            raise BadCommand("only a leader knows what the others hold")
+            raise BadCommand("only a leader tracks progress")
         for peer in state.leadership.progress:
             if peer.node_id == state.config.node_id:
                 continue
@@ -411,7 +411,7 @@ def _times(word: str) -> int:
 
 
 def run_file(text: str) -> str:
-    """Run a whole transcript; the result is the text with every output replaced by today's."""
+    """Run a transcript and return its text with each expected output replaced by the actual output."""
     transcript = Transcript()
     blocks: list[str] = []
     for block in text.strip().split("\n\n"):

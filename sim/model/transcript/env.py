@@ -1,7 +1,7 @@
-"""The room in which a transcript plays: members with their disks, and the messages under way.
+"""The environment of a transcript: nodes, their disks and the messages in flight.
 
-Everything that happens is a record of a trace, too, so whatever was played can be verified, shown in the
-player and gone on from. Disks are instant unless held; a message moves when somebody delivers it.
+Every event is also recorded in a trace, so a transcript can be verified, shown in the player and forked.
+Writes complete immediately unless the disk is held, and messages are delivered only on command.
 """
 
 from __future__ import annotations
@@ -42,24 +42,24 @@ _MOMENT = 1_000_000
 
 
 class Peer:
-    """One member: its core (None while down), its disk, and effects that wait for it."""
+    """One node: its Raft state (None while down), its disk and its held effects."""
 
     def __init__(self, config: Config, entries: tuple[Entry, ...] = ()) -> None:
-        """A new member whose disk holds committed entries, one in each term."""
+        """Create a node whose disk has the given committed entries, one per term."""
         self.config = config
         self.hard_state = HardState(current_term=len(entries), commit_index=len(entries))
         self.entries = list(entries)
-        self.base = (0, 0)  # index and term of the entry before them
+        self.base = (0, 0)  # index and term of the entry before ``entries``
         self.snapshot: SnapshotMeta | None = None
         self.state: RaftState | None = restart(config, self.hard_state, entries, len(entries))
-        self.sequence = 0  # steps in this life
-        self.held: list[tuple[Effects, int]] | None = None  # each with the term it was owed in
+        self.sequence = 0  # steps in this incarnation
+        self.held: list[tuple[Effects, int]] | None = None  # held writes, each with its term
         self.held_applied: int | None = None  # None: the state machine is not held
         self.held_install: int | None = None
 
     @classmethod
     def of(cls, state: RaftState, sequence: int) -> Peer:
-        """A running member whose disk holds all that ``state`` does."""
+        """Return a running node whose disk is up to date with ``state``."""
         peer = cls(state.config)
         log = state.log
         peer.hard_state = HardState(state.current_term, state.voted_for, state.commit_index)
@@ -70,10 +70,10 @@ class Peer:
 
 
 class InteractionEnv:
-    """Steps members and gathers what that prints (``lines``) and records (``records``).
+    """Steps nodes and collects their output (``lines``) and trace records (``records``).
 
     Args:
-        watch: look after Raft's properties, and note the first one that breaks.
+        watch: Check Raft's safety properties and record the first violation.
     """
 
     def __init__(self, *, watch: bool = False) -> None:
@@ -85,42 +85,42 @@ class InteractionEnv:
         self.clear()
 
     def clear(self) -> None:
-        """Nobody is there, and nothing has happened yet; what was recorded stays."""
+        """Remove all nodes, messages and faults. The records are preserved."""
         self.peers: dict[int, Peer] = {}
         self.bag: list[Message] = []
-        self.cut: tuple[int, ...] = ()  # what goes to or from them is lost
-        self.sides: tuple[tuple[int, ...], ...] = ()  # what goes from one to another is lost
+        self.cut: tuple[int, ...] = ()  # isolated nodes
+        self.sides: tuple[tuple[int, ...], ...] = ()  # the sides of a partition
         self.machine_refuses: tuple[int, ...] = ()
-        self.broken = ""  # the property that broke, in words
+        self.broken = ""  # description of the first violation
         self._invariants = Invariants() if self._watch else None
 
     # --- members --------------------------------------------------------------------------------------
 
     def node(self, word: str) -> int:
-        """The member of that name or number."""
+        """Return the ID of an existing node, given its name or number."""
         found = self.number(word)
         if found not in self.peers:
             raise BadCommand(f"there is no member {word!r}; there are {' '.join(map(self.name, self.peers))}")
         return found
 
     def number(self, word: str) -> int:
-        """The id that a word stands for, whether or not somebody has it; 0 when it is none."""
+        """Parse a name or number as a node ID, whether or not the node exists. Return 0 if it is neither."""
         bare = word.removeprefix("n")
         return self.names.get(word) or (int(bare) if bare.isdigit() else 0)
 
     def name(self, node_id: int) -> str:
-        """What a member is called."""
+        """Return a node's name."""
         return next((name for name, node in self.names.items() if node == node_id), f"n{node_id}")
 
     def running(self, node_id: int) -> RaftState:
-        """The state of a member that is up."""
+        """Return the state of a running node. Raise ``BadCommand`` if it is down."""
         state = self.peers[node_id].state
         if state is None:
             raise BadCommand(f"{self.name(node_id)} is down: restart it first")
         return state
 
     def begin(self, node_id: int) -> None:
-        """A member begins a life with its present state."""
+        """Record the start of a node's incarnation with its current state."""
         peer = self.peers[node_id]
         state = self.running(node_id)
         peer.sequence = 0
@@ -128,32 +128,32 @@ class InteractionEnv:
         self._watched(lambda seen: seen.restarted(node_id, state))
 
     def resume(self, node_id: int, state: RaftState, sequence: int) -> None:
-        """A member goes on from ``state``, after ``sequence`` steps of its life."""
+        """Resume a node from ``state``, which is ``sequence`` steps into its incarnation."""
         self.peers[node_id] = Peer.of(state, sequence)
         self._watched(lambda seen: seen.restarted(node_id, state))
 
     def note(self, kind: str, text: str, node_id: int = 0) -> None:
-        """Something that happens around the members."""
+        """Record an event that is not a node's step."""
         self.records.append(Note(node_id, self.moment(), kind, text))
 
     def moment(self) -> int:
-        """The time of the next record."""
+        """Advance the clock and return the timestamp for the next record."""
         self.now_ns += _MOMENT
         return self.now_ns
 
     # --- messages -------------------------------------------------------------------------------------
 
     def take(self, sender: int, to: int, place: int = 1) -> Message:
-        """Take the oldest message on that way out of the bag, or the one in that ``place`` behind it."""
+        """Remove and return the oldest in-flight message on a link, or the ``place``-th oldest."""
         on_the_way = [at for at, each in enumerate(self.bag) if (each.sender, each.to) == (sender, to)]
         if 0 < place <= len(on_the_way):
             return self.bag.pop(on_the_way[place - 1])
         ways = dict.fromkeys(f"{self.name(each.sender)}->{self.name(each.to)}" for each in self.bag)
-        there = f"; there is {' '.join(ways)}" if ways else "; nothing is"
-        raise BadCommand(f"no message {self.name(sender)}->{self.name(to)} is under way{there}")
+        there = f"; links with messages: {' '.join(ways)}" if ways else "; all links are empty"
+        raise BadCommand(f"no message {self.name(sender)}->{self.name(to)} is in flight{there}")
 
     def give(self, message: Message) -> None:
-        """Deliver a message; it is lost when its receiver is down or one of both is cut off."""
+        """Deliver a message. It is lost if the receiver is down or the link is cut."""
         gone = message.to not in self.peers or self.peers[message.to].state is None
         if gone or self.parted(message.sender, message.to):
             self.lose([message])
@@ -162,21 +162,21 @@ class InteractionEnv:
         self.step(message.to, Receive(message))
 
     def parted(self, one: int, other: int) -> bool:
-        """Whether no message passes between two members."""
+        """Return whether the link between two nodes is cut."""
         here = {node: at for at, side in enumerate(self.sides) for node in side}
         apart = one in here and other in here and here[one] != here[other]
         return apart or one in self.cut or other in self.cut
 
     def lose(self, messages: Iterable[Message]) -> None:
-        """Note that messages are lost."""
+        """Record that messages were lost."""
         for message in messages:
             text = f"lost: {self.name(message.sender)}->{self.name(message.to)} {type(message).__name__}"
             self.note("lost", text, message.sender)
 
-    # --- a step and what it owes ----------------------------------------------------------------------
+    # --- steps and effects ----------------------------------------------------------------------------
 
     def step(self, node_id: int, event: Event) -> None:
-        """Let one event happen to a member, and do what comes of it."""
+        """Apply an event to a node and execute the effects."""
         peer, state = self.peers[node_id], self.running(node_id)
         if isinstance(event, Receive):
             self.lines.append(f"{event.message.sender}->{node_id} {_without_way(event.message)}")
@@ -206,7 +206,7 @@ class InteractionEnv:
                 peer.held_install = effects.install.index
 
     def write(self, node_id: int, effects: Effects, term: int) -> None:
-        """The disk has done what a step owed it."""
+        """Persist a step's effects and release the messages that waited for them."""
         peer = self.peers[node_id]
         if effects.hard_state is not None:
             peer.hard_state = effects.hard_state
@@ -219,7 +219,7 @@ class InteractionEnv:
             self.step(node_id, Persisted(last.index, last.term, term))
 
     def installed(self, node_id: int) -> None:
-        """The snapshot is loaded and takes the place of the log on disk."""
+        """Complete a snapshot installation, which replaces the log on disk."""
         peer, state = self.peers[node_id], self.running(node_id)
         assert state.installing is not None
         peer.snapshot = meta = state.installing.meta
@@ -243,7 +243,7 @@ class InteractionEnv:
         try:
             look(self._invariants)
         except Violation as violation:
-            self._invariants = None  # after the first breach everything else follows from it
+            self._invariants = None  # later violations would be consequences of this one
             self.broken = str(violation)
             self.note("broken", self.broken)
 

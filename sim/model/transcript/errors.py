@@ -1,4 +1,4 @@
-"""What is wrong with a command of a transcript."""
+"""Errors in transcript commands."""
 
 from __future__ import annotations
 
@@ -6,4 +6,4 @@ __all__ = ["BadCommand"]
 
 
 class BadCommand(ValueError):
-    """The command cannot be done; the message says why, and what could. What ran before it stays done."""
+    """A command failed. The message gives the reason and alternatives. Earlier commands remain in effect."""

@@ -1,7 +1,7 @@
-"""Another future: a transcript that goes on from one step of a trace, of any world.
+"""Fork a trace: start a transcript from any step of a recorded run.
 
-Members are replayed through the core. What a disk or a state machine was still working on is done at once.
-The messages under way are those that still arrive in the trace; what is lost there is lost here, too.
+The nodes are replayed through the core, and pending writes and applies complete immediately. The in-flight
+messages are those that arrive later in the trace, so a message lost in the trace is also lost in the fork.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .errors import BadCommand
 
 __all__ = ["TRANSCRIPT_WORLD", "fork"]
 
-#: The ``Header.world`` of traces that a transcript made: they note every message that is lost.
+#: The ``Header.world`` of traces produced by transcripts, which record every lost message.
 TRANSCRIPT_WORLD = "transcript"
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -44,17 +44,17 @@ def fork(
     *,
     watch: bool = True,
 ) -> Transcript:
-    """A transcript that goes on after record ``at`` of ``trace``, counted from 0.
+    """Return a transcript that continues after record ``at`` (0-based) of ``trace``.
 
     Args:
-        trace: of any world; the shipped core must repeat it.
-        at: the last record that happens as it did.
-        down: ids of the members that do not run then; a trace says so in words only.
-        without: as ``Transcript`` takes it; rules that the trace did without are missing here, too.
-        watch: as ``InteractionEnv`` takes it.
+        trace: A trace from any world. It must replay on the production core.
+        at: The last record to replay.
+        down: IDs of the nodes that are down at that point, which a trace records only in free text.
+        without: See ``Transcript``. Rules disabled in the trace stay disabled.
+        watch: See ``InteractionEnv``.
 
     Raises:
-        BadCommand: there is no such record, or the shipped core does not repeat what led there.
+        BadCommand: The record does not exist, or the trace does not replay up to it.
     """
     if not 0 <= at < len(trace.records):
         raise BadCommand(f"the trace has {len(trace.records)} records; there is no record {at}")
@@ -83,18 +83,18 @@ def fork(
 
 
 class _Life:
-    """A member while its records are replayed."""
+    """One incarnation of a node during replay."""
 
     def __init__(self, start: Start) -> None:
         self.state: RaftState = start.state()
         self.sequence = 0
-        self.owed: list[tuple[Effects, int]] = []  # since the disk was last known to be done
+        self.owed: list[tuple[Effects, int]] = []  # effects not yet known to be persisted
 
     def step(self, record: Step) -> list[Message]:
-        """Repeat one step; returns the messages that leave."""
+        """Replay one step and return the messages sent."""
         self.state, effects = step(self.state, record.event)
         if effects != record.effects:
-            raise BadCommand("the shipped core does not repeat this trace; tercet trace verify says where")
+            raise BadCommand("this trace does not replay on the core; run tercet trace verify for details")
         self.sequence = record.sequence
         leaving = list(effects.send)
         if isinstance(record.event, Persisted):
@@ -108,7 +108,7 @@ class _Life:
 
 
 class _UnderWay:
-    """Messages that were sent, in that order, until they arrive."""
+    """The in-flight messages, in send order."""
 
     def __init__(self) -> None:
         self._places: dict[bytes, deque[int]] = {}
@@ -132,7 +132,7 @@ class _UnderWay:
                 return
 
     def still(self, future: tuple[Record, ...] | None) -> list[Message]:
-        """What is under way; with a future only what arrives there."""
+        """Return the in-flight messages. If ``future`` is given, return only those that arrive in it."""
         if future is None:
             return list(self._messages.values())
         arrive: dict[bytes, int] = {}
@@ -150,7 +150,7 @@ def _taken(counts: dict[bytes, int], key: bytes) -> bool:
 
 
 class _Past:
-    """All that happened up to the fork."""
+    """The state replayed up to the fork point."""
 
     def __init__(self) -> None:
         self.lives: dict[int, _Life] = {}
@@ -167,8 +167,8 @@ class _Past:
         elif record.node not in self.lives:
             name = trace.name_of(record.node)
             raise BadCommand(
-                f"this recording begins in the middle of the life of {name}, and the core needs its "
-                "beginning: start members with --trace to ask"
+                f"this trace does not include the start of {name}, which a replay requires; "
+                "start members with --trace"
             )
         else:
             if isinstance(record.event, Receive):
@@ -184,7 +184,7 @@ class _Past:
 
 
 def _finish(room: InteractionEnv, lives: dict[int, _Life]) -> None:
-    """Disks and state machines complete what they were at."""
+    """Complete all pending writes, snapshot installations and applies."""
     for node, life in lives.items():
         for effects, term in life.owed:
             room.write(node, effects, term)

@@ -1,4 +1,4 @@
-"""What a transcript prints: entries, messages, changes and effects in the words of Raft's figure 2."""
+"""Format entries, messages, configuration changes and effects for transcripts, with figure 2's names."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["change_of", "change_text", "configuration_text", "effect_lines", "en
 
 
 def effect_lines(node_id: int, effects: Effects) -> list[str]:
-    """What came of a step, a line for each part."""
+    """Return one line for each part of a step's effects."""
     parts: list[str] = []
     if effects.soft_state is not None:
         soft = effects.soft_state
@@ -51,7 +51,7 @@ def _text(data: bytes) -> str:
 
 
 def entry_text(entry: Entry) -> str:
-    """``index/term:data``; of a change its signs, of an empty entry a dash."""
+    """Format an entry as ``index/term:data``. A configuration change is bracketed; empty data is a dash."""
     text = f"[{change_text(decode_conf_change(entry.data))}]" if entry.kind else _text(entry.data) or "-"
     return f"{entry.index}/{entry.term}:{text}"
 
@@ -60,7 +60,7 @@ _SIGNS = {"+": ChangeKind.ADD_VOTER, "-": ChangeKind.REMOVE, "~": ChangeKind.ADD
 
 
 def change_of(words: list[str]) -> ConfChange:
-    """``+4 ~5 -1``, perhaps with the transition in front; ``leave`` for the empty change."""
+    """Parse ``+4 ~5 -1`` with an optional leading transition kind, or ``leave`` for the empty change."""
     names = {kind.name.lower(): kind for kind in TransitionKind}
     transition = names.get(words[0], TransitionKind.AUTO)
     changes = tuple(Change(_SIGNS[word[0]], int(word[1:])) for word in words if word[0] in _SIGNS)
@@ -68,14 +68,14 @@ def change_of(words: list[str]) -> ConfChange:
 
 
 def change_text(change: ConfChange) -> str:
-    """What ``change_of`` reads."""
+    """Format a change in the syntax of ``change_of``."""
     signs = {kind: sign for sign, kind in _SIGNS.items()}
     text = " ".join(f"{signs[each.kind]}{each.node_id}" for each in change.changes) or "leave"
     return text if change.transition == TransitionKind.AUTO else f"{change.transition.name.lower()} {text}"
 
 
 def configuration_text(meta: SnapshotMeta) -> str:
-    """Who takes part, and how."""
+    """Format a configuration's voters and learners."""
     groups = {"voters": meta.voters, "outgoing": meta.outgoing, "learners": meta.learners}
     groups["learners_next"] = meta.learners_next
     parts = [f"{name}={','.join(map(str, ids)) or '-'}" for name, ids in groups.items() if ids]
@@ -83,13 +83,13 @@ def configuration_text(meta: SnapshotMeta) -> str:
 
 
 def message_text(message: Message) -> str:
-    """A message with all that is not at its default."""
+    """Format a message, omitting fields that have their default value."""
     values = msgspec.structs.asdict(message)
     shown: list[str] = []
     for name, value in values.items():
         if name in ("sender", "to"):
             continue
-        asked = name == "prev_log_index" and isinstance(message, AppendRequest)  # 0: from the very beginning
+        asked = name == "prev_log_index" and isinstance(message, AppendRequest)  # shown even if 0
         if value in (0, "", False, ()) and name != "term" and not asked:
             continue
         if name == "entries":

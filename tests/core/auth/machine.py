@@ -1,4 +1,4 @@
-"""A machine with authentication on, and proposals for users, for tests."""
+"""A test state machine with auth enabled that applies commands on behalf of users."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 
 __all__ = ["GRANTS", "AuthMachine"]
 
-#: What the user alice may do.
+#: The permissions of the user alice.
 GRANTS = (
     (READWRITE, b"a", b"c"),
     (READ, b"c", b"e"),
@@ -24,7 +24,7 @@ GRANTS = (
 
 
 class AuthMachine:
-    """Users root, alice (``GRANTS``), bob (nothing); keys a, b, c, d, w, z hold values; lease 5 holds z."""
+    """Users root, alice (``GRANTS``) and bob (no roles); keys a, b, c, d, w, z; lease 5 attached to z."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -45,13 +45,15 @@ class AuthMachine:
         self.auth("AuthEnable", rpc.AuthEnableRequest())
 
     def auth(self, method: str, request: Message, user: str = "") -> ApplyResult:
-        """An auth command; it must succeed."""
+        """Apply an auth command and assert that it succeeds."""
         outcome = self.apply(AUTH_COMMANDS[method], request, user)
         assert outcome.error is None, outcome.error
         return outcome
 
     def apply(self, kind: int, request: Message, user: str = "", revision: int | None = None) -> ApplyResult:
-        """Apply a command, for ``user`` if there is one; ``revision``: of the auth store, None: as it is."""
+        """Apply a command, as ``user`` if given. ``revision`` is the auth revision; None for the current
+        one.
+        """
         payload = request.SerializeToString()
         if user:
             who = Identity(user, self.machine.auth.revision if revision is None else revision)

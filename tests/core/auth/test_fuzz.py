@@ -1,4 +1,4 @@
-"""Any bytes as auth commands: nothing is raised, twins agree, and a snapshot holds all there is."""
+"""Fuzz the auth commands: apply never raises, replicas agree, and snapshots are complete."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def _commands(draw: st.DrawFn) -> tuple[int, bytes]:
 
 
 @given(st.lists(_commands(), max_size=40))
-def test_no_command_breaks_a_machine_and_twins_agree(commands: list[tuple[int, bytes]]) -> None:
+def test_arbitrary_auth_commands_keep_replicas_consistent(commands: list[tuple[int, bytes]]) -> None:
     one, other = Machine(), Machine()
     for index, (kind, payload) in enumerate(commands, 1):
         entry = Entry(1, index, encode_command(kind, 1, index, payload))  # type: ignore[arg-type]

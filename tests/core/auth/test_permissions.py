@@ -1,4 +1,4 @@
-"""Every permission rule as a table: who may have which command done."""
+"""Table-driven tests of the authorization rules for each command."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _txn(
     return rpc.TxnRequest(compare=compares, success=success, failure=failure)
 
 
-# Command, request, may alice (readwrite [a,c), read [c,e), write w, readwrite [t,u)).
+# Command, request, and whether alice (readwrite [a,c), read [c,e), write w, readwrite [t,u)) is allowed.
 _WRITES: list[tuple[int, Message, bool]] = [
     (Command.PUT, rpc.PutRequest(key=b"a"), True),
     (Command.PUT, rpc.PutRequest(key=b"b\xff"), True),
@@ -93,14 +93,16 @@ _WRITES: list[tuple[int, Message, bool]] = [
 
 
 @pytest.mark.parametrize(("kind", "request_", "allowed"), _WRITES)
-def test_a_user_may_do_what_the_roles_allow(kind: int, request_: Message, allowed: bool) -> None:
+def test_user_is_limited_to_the_permissions_of_their_roles(
+    kind: int, request_: Message, allowed: bool
+) -> None:
     outcome = AuthMachine().apply(kind, request_, "alice")
     assert outcome.error == (None if allowed else _DENIED)
     assert allowed or (not outcome.body and not outcome.events)
 
 
 @pytest.mark.parametrize(("kind", "request_", "allowed"), _WRITES)
-def test_root_may_do_all_of_it(kind: int, request_: Message, allowed: bool) -> None:
+def test_root_is_allowed_everything(kind: int, request_: Message, allowed: bool) -> None:
     assert AuthMachine().apply(kind, request_, "root").error is None
 
 
@@ -108,9 +110,7 @@ _FREE = (Command.LEASE_GRANT, Command.COMPACTION, Command.ALARM)
 
 
 @pytest.mark.parametrize(("kind", "request_", "allowed"), [row for row in _WRITES if row[1].ByteSize()])
-def test_who_says_no_name_and_who_has_no_role_may_do_none_of_it(
-    kind: int, request_: Message, allowed: bool
-) -> None:
+def test_anonymous_and_roleless_users_are_denied(kind: int, request_: Message, allowed: bool) -> None:
     world = AuthMachine()
     nobody, bob, unknown = (world.apply(kind, request_, user).error for user in ("", "bob", "mallory"))
     if kind in _FREE:
@@ -121,15 +121,13 @@ def test_who_says_no_name_and_who_has_no_role_may_do_none_of_it(
 
 
 @pytest.mark.parametrize(("kind", "request_", "allowed"), _WRITES)
-def test_without_authentication_everybody_may_do_everything(
-    kind: int, request_: Message, allowed: bool
-) -> None:
+def test_everything_is_allowed_while_auth_is_disabled(kind: int, request_: Message, allowed: bool) -> None:
     world = AuthMachine()
     world.auth("AuthDisable", rpc.AuthDisableRequest(), "root")
     assert world.apply(kind, request_).error is None
 
 
-def test_a_proposal_of_a_user_is_done_after_authentication_was_switched_off() -> None:
+def test_wrapped_proposal_is_applied_after_auth_is_disabled() -> None:
     world = AuthMachine()
     old = world.machine.auth.revision
     world.auth("AuthDisable", rpc.AuthDisableRequest(), "root")
@@ -137,7 +135,7 @@ def test_a_proposal_of_a_user_is_done_after_authentication_was_switched_off() ->
     assert world.apply(Command.PUT, rpc.PutRequest(key=b"z"), "mallory").error is None
 
 
-def test_what_was_decided_at_an_older_auth_revision_is_refused() -> None:
+def test_request_with_an_old_auth_revision_is_rejected() -> None:
     world = AuthMachine()
     old = world.machine.auth.revision
     world.auth("RoleAdd", rpc.AuthRoleAddRequest(name="new"), "root")
@@ -147,7 +145,7 @@ def test_what_was_decided_at_an_older_auth_revision_is_refused() -> None:
     assert world.apply(Command.PUT, put, "alice").error is None
 
 
-def test_a_lease_may_be_ended_by_who_may_write_all_its_keys() -> None:
+def test_lease_revoke_requires_write_access_to_all_its_keys() -> None:
     world = AuthMachine()
     world.apply(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=8, TTL=60))
     assert world.apply(Command.PUT, rpc.PutRequest(key=b"a", lease=8), "alice").error is None
@@ -155,7 +153,7 @@ def test_a_lease_may_be_ended_by_who_may_write_all_its_keys() -> None:
     assert world.apply(Command.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=8), "alice").error is None
 
 
-def test_the_right_to_a_lease_is_no_right_to_a_key() -> None:
+def test_access_to_a_lease_does_not_grant_access_to_a_key() -> None:
     world = AuthMachine()
     world.apply(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=8, TTL=60))
     assert world.apply(Command.PUT, rpc.PutRequest(key=b"a", lease=8), "alice").error is None
@@ -165,7 +163,7 @@ def test_the_right_to_a_lease_is_no_right_to_a_key() -> None:
     assert world.apply(Command.PUT, unknown, "alice").error == rpc_errors.LEASE_NOT_FOUND
 
 
-def test_a_lease_that_runs_out_takes_its_keys_whoever_they_belong_to() -> None:
+def test_lease_expiry_deletes_keys_without_a_permission_check() -> None:
     world = AuthMachine()
     assert world.apply(Command.LEASE_EXPIRE, internal.LeaseExpire(ID=5, term=1)).error is None
     assert world.machine.store.latest(b"z") is None
@@ -192,7 +190,7 @@ _ADMIN: list[tuple[str, Message]] = [
 
 
 @pytest.mark.parametrize(("method", "request_"), _ADMIN)
-def test_users_and_roles_are_the_administrators_business(method: str, request_: Message) -> None:
+def test_user_and_role_management_requires_root(method: str, request_: Message) -> None:
     world = AuthMachine()
     kind = AUTH_COMMANDS[method]
     before = world.machine.auth.rows()
@@ -204,7 +202,7 @@ def test_users_and_roles_are_the_administrators_business(method: str, request_: 
     assert world.apply(kind, request_, "root").error is None
 
 
-def test_everybody_may_look_at_their_own_user_and_roles() -> None:
+def test_users_can_read_their_own_user_and_roles() -> None:
     world = AuthMachine()
     user = world.auth("UserGet", rpc.AuthUserGetRequest(name="alice"), "alice")
     assert list(rpc.AuthUserGetResponse.FromString(user.body).roles) == ["r"]
@@ -233,24 +231,24 @@ def test_reads_are_checked_like_writes(key: bytes, end: bytes, error: RpcError |
     assert check_txn(auth, Identity("alice", auth.revision), read_only, machine.lessor) == error
 
 
-def test_a_wrapped_command_comes_out_as_it_went_in() -> None:
+def test_wrap_and_unwrap_round_trip() -> None:
     who = Identity("jürgen", 2**64 - 1)
     assert unwrap(wrap(who, 3, b"payload")) == (who, 3, b"payload")
 
 
-def test_a_name_that_does_not_fit_is_wrapped_as_nobodys() -> None:
+def test_oversized_user_name_is_wrapped_as_anonymous() -> None:
     assert unwrap(wrap(Identity("x" * 65_535, 3), 3, b""))[0].name == "x" * 65_535
     assert unwrap(wrap(Identity("x" * 65_536, 3), 3, b""))[0].name == ""
 
 
 @pytest.mark.parametrize("size", range(15))
-def test_a_wrapping_that_is_cut_off_is_refused_not_misread(size: int) -> None:
+def test_truncated_envelope_is_rejected(size: int) -> None:
     whole = wrap(Identity("alice", 3), Command.PUT, b"")
     with pytest.raises(RpcError):
         unwrap(whole[:size])
 
 
-def test_no_wrapping_hides_in_another() -> None:
+def test_nested_envelope_is_rejected() -> None:
     world = AuthMachine()
     inner = wrap(Identity("root", 99), Command.PUT, rpc.PutRequest(key=b"z").SerializeToString())
     outer = wrap(Identity("alice", 99), Command.AS_USER, inner)
@@ -260,7 +258,7 @@ def test_no_wrapping_hides_in_another() -> None:
     assert not outcome.events
 
 
-def test_authentication_is_applied_alike_from_a_snapshot_of_the_machine() -> None:
+def test_restored_machine_enforces_auth_identically() -> None:
     world = AuthMachine()
     again = Machine.restore(world.machine.snapshot())
     assert again.digest() == world.machine.digest()
@@ -273,7 +271,7 @@ def test_authentication_is_applied_alike_from_a_snapshot_of_the_machine() -> Non
     assert again.digest() == world.machine.digest()
 
 
-def test_the_entry_of_an_authentication_gives_its_index_and_keeps_the_letters_out() -> None:
+def test_authenticate_returns_the_index_but_not_the_secret() -> None:
     world = AuthMachine()
     machine = world.machine
     machine.auth.take_notices()

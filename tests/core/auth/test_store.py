@@ -1,4 +1,4 @@
-"""Users, roles and the switch: what is refused, what counts the revision up, what is stored."""
+"""The auth store: rejected changes, revision increments and persistence."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_enabling_needs_a_root_user_with_the_root_role() -> None:
     assert auth.enabled
 
 
-def test_every_change_counts_the_revision_up_and_enabling_does_not() -> None:
+def test_every_change_except_enabling_increments_the_revision() -> None:
     auth = AuthStore()
     seen = [auth.revision]
     changes: list[Callable[[], None]] = [
@@ -61,7 +61,7 @@ def test_every_change_counts_the_revision_up_and_enabling_does_not() -> None:
         change()
         seen.append(auth.revision)
     assert seen == list(range(1, 11))
-    auth.grant_role("root", "root")  # has it already
+    auth.grant_role("root", "root")  # already granted
     auth.enable()
     assert auth.revision == 10
     auth.disable()
@@ -96,7 +96,7 @@ def test_every_change_counts_the_revision_up_and_enabling_does_not() -> None:
         (lambda a: a.delete_role("root"), rpc_errors.INVALID_AUTH_MANAGEMENT),
     ],
 )
-def test_a_refused_change_leaves_everything_as_it_was(
+def test_rejected_change_leaves_the_state_unchanged(
     change: Callable[[AuthStore], object], error: RpcError
 ) -> None:
     auth = _with_root()
@@ -110,11 +110,11 @@ def test_a_refused_change_leaves_everything_as_it_was(
     assert not auth.has_notices
 
 
-def test_root_is_like_others_while_nothing_is_checked() -> None:
+def test_root_is_unprotected_while_auth_is_disabled() -> None:
     auth = _with_root()
     auth.enable()
     auth.grant_role("root", "r")
-    auth.revoke_role("root", "r")  # also while requests are
+    auth.revoke_role("root", "r")  # allowed while auth is enabled
     auth.disable()
     auth.revoke_role("root", "root")
     auth.delete_role("root")
@@ -122,7 +122,7 @@ def test_root_is_like_others_while_nothing_is_checked() -> None:
     assert "root" not in auth.users and "root" not in auth.roles
 
 
-def test_switching_twice_is_switching_once() -> None:
+def test_enable_and_disable_are_idempotent() -> None:
     auth = _with_root()
     auth.disable()
     assert not auth.has_notices
@@ -137,7 +137,7 @@ def test_switching_twice_is_switching_once() -> None:
     assert auth.take_notices() == [CLEAR]
 
 
-def test_a_user_without_password_never_has_one() -> None:
+def test_no_password_user_never_gets_a_password() -> None:
     auth = _with_root()
     auth.add_user("other", b"given", no_password=True)
     auth.change_password("certified", b"given")
@@ -147,14 +147,14 @@ def test_a_user_without_password_never_has_one() -> None:
     assert auth.user("alice").password == b"new"
 
 
-def test_a_signed_token_is_nobodys_to_keep() -> None:
+def test_signed_token_produces_no_token_event() -> None:
     auth = _with_root()
     auth.enable()
     auth.authenticate("alice", auth.revision, b"", 7)
     assert not auth.has_notices
 
 
-def test_notices_that_nobody_takes_are_bounded_and_nothing_void_becomes_valid() -> None:
+def test_token_event_overflow_invalidates_all_tokens() -> None:
     auth = _with_root()
     auth.enable()
     for index in range(store._MAX_NOTICES):
@@ -163,7 +163,7 @@ def test_notices_that_nobody_takes_are_bounded_and_nothing_void_becomes_valid() 
     assert auth.take_notices() == [CLEAR, TokenEvent("alice")]
 
 
-def test_a_role_that_goes_is_taken_from_those_who_had_it() -> None:
+def test_deleting_a_role_rewrites_only_its_users() -> None:
     noted: list[tuple[str, bytes]] = []
     auth = AuthStore(lambda bucket, key, value: noted.append((bucket, key)))
     for name in ("has", "has-not"):
@@ -175,7 +175,7 @@ def test_a_role_that_goes_is_taken_from_those_who_had_it() -> None:
     assert [row for row in noted if row[0] == USERS] == [(USERS, b"has")]
 
 
-def test_nobody_gets_a_token_while_authentication_is_off() -> None:
+def test_authenticate_fails_while_auth_is_disabled() -> None:
     auth = _with_root()
     with pytest.raises(RpcError) as caught:
         auth.authenticate("alice", auth.revision, b"d", 1)
@@ -190,7 +190,7 @@ def test_granting_a_range_again_replaces_the_former_grant() -> None:
     assert set(auth.role("r").permissions) == {Permission(READ, b"a"), Permission(WRITE, b"a", b"c")}
 
 
-def test_permissions_follow_the_roles_at_once() -> None:
+def test_role_changes_affect_permissions_immediately() -> None:
     auth = _with_root()
     assert auth.permits("alice", b"b", b"", READ)
     assert not auth.permits("alice", b"b", b"", WRITE)
@@ -208,7 +208,7 @@ def test_permissions_follow_the_roles_at_once() -> None:
     assert not auth.permits("nobody", b"a", b"", READ)
 
 
-def test_tokens_end_with_their_users_passwords_and_with_the_switch() -> None:
+def test_password_change_user_deletion_and_disable_invalidate_tokens() -> None:
     auth = _with_root()
     auth.enable()
     auth.authenticate("alice", auth.revision, b"digest", 7)
@@ -223,11 +223,11 @@ def test_tokens_end_with_their_users_passwords_and_with_the_switch() -> None:
     ]
 
 
-def test_a_new_store_begins_by_voiding_what_was_known_before() -> None:
+def test_new_store_invalidates_all_tokens() -> None:
     assert AuthStore().take_notices() == [CLEAR]
 
 
-def test_a_store_loaded_from_what_it_noted_is_the_same() -> None:
+def test_store_round_trips_through_its_recorded_rows() -> None:
     noted: dict[tuple[str, bytes], bytes | None] = {}
     auth = AuthStore(lambda bucket, key, value: noted.__setitem__((bucket, key), value))
     auth.add_user("root", b"hash", no_password=False)
@@ -268,7 +268,7 @@ def test_a_damaged_row_is_corruption(bucket: str, key: bytes) -> None:
         AuthStore().loaders()[bucket](key, b"\xff\xff")
 
 
-def test_a_row_of_a_later_version_is_left_alone() -> None:
+def test_unknown_row_from_a_later_version_is_ignored() -> None:
     auth = AuthStore()
     auth.loaders()[AUTH](b"later", b"\xff\xff")
     assert auth.rows() == AuthStore().rows()

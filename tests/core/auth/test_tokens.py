@@ -1,4 +1,4 @@
-"""Simple tokens by a clock that the test moves."""
+"""Simple tokens, with a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ def _given(*names: str) -> SimpleTokens:
     return tokens
 
 
-def test_a_token_is_known_by_letters_and_index_together() -> None:
+def test_token_needs_both_its_secret_and_its_index() -> None:
     tokens = _given("alice")
     assert tokens.use("Lalice", 5, 101) == "alice"
     assert tokens.use("Lalice", 6, 101) is None
     assert tokens.use("Lalicf", 5, 101) is None
 
 
-def test_a_token_ends_some_time_after_its_last_use() -> None:
+def test_token_expires_after_its_last_use() -> None:
     tokens = _given("alice")
     assert tokens.use("Lalice", 5, 109.9) == "alice"
     assert tokens.use("Lalice", 5, 119.8) == "alice"
@@ -28,7 +28,7 @@ def test_a_token_ends_some_time_after_its_last_use() -> None:
     assert len(tokens) == 0
 
 
-def test_sweeping_forgets_what_has_run_out_and_nothing_else() -> None:
+def test_sweep_removes_only_expired_tokens() -> None:
     tokens = _given("alice", "bob")
     tokens.use("Lbob", 5, 105)
     tokens.sweep(110)
@@ -36,7 +36,7 @@ def test_sweeping_forgets_what_has_run_out_and_nothing_else() -> None:
     assert tokens.use("Lbob", 5, 110) == "bob"
 
 
-def test_a_user_loses_all_tokens_and_others_none() -> None:
+def test_invalidating_a_user_keeps_other_users_tokens() -> None:
     tokens = _given("alice", "bob")
     tokens.take([TokenEvent("alice", digest_of("second"), 9), TokenEvent("alice")], 101)
     assert tokens.use("Lalice", 5, 102) is None
@@ -56,10 +56,10 @@ def test_a_user_loses_all_tokens_and_others_none() -> None:
         ("abc.18446744073709551615", ("abc", 2**64 - 1)), ("abc.18446744073709551616", None),
     ],
 )  # fmt: skip
-def test_a_simple_token_is_letters_a_point_and_an_index(token: str, parts: tuple[str, int] | None) -> None:
+def test_split_token_parses_secret_dot_index(token: str, parts: tuple[str, int] | None) -> None:
     assert split_token(token) == parts
 
 
-def test_what_members_keep_does_not_show_the_letters() -> None:
+def test_digest_does_not_contain_the_secret() -> None:
     assert b"secretletters" not in digest_of("secretletters")
     assert digest_of("a") != digest_of("b")

@@ -1,4 +1,4 @@
-"""bbolt files: what is written is read again, whatever its size, and damage is noticed, never believed."""
+"""bbolt files of any size round-trip, and corruption is detected."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ large = st.dictionaries(keys, st.integers(0, 3 * PAGE_BYTES).map(lambda size: b"
 @example({})
 @example({b"empty": {}})
 @settings(max_examples=60, deadline=None)
-def test_what_is_written_is_read_again(content: Content) -> None:
+def test_database_round_trips(content: Content) -> None:
     data = write(content)
     assert len(data) % PAGE_BYTES == 0
     assert read(data) == content
 
 
 @pytest.mark.parametrize("count", [1, 2, 200, 40_000])
-def test_trees_of_every_height_come_back_in_order(count: int) -> None:
-    """40,000 entries make a root over branches over leaves."""
+def test_trees_of_any_height_are_read_in_order(count: int) -> None:
+    """40,000 entries produce a tree with 3 levels."""
     entries = {b"%08d" % n + b"k" * 80: b"%d" % n for n in range(count)}
     data = write({b"a": entries, b"b": {b"x": b"y"}})
     database = Database(reading(data), len(data))
@@ -63,19 +63,19 @@ def test_trees_of_every_height_come_back_in_order(count: int) -> None:
     assert database.bucket(b"c") is None
 
 
-def test_a_value_of_many_pages_stands_between_small_ones() -> None:
+def test_overflow_value_round_trips_between_small_values() -> None:
     entries = {b"a": b"1", b"b": b"B" * 1_500_000, b"c": b"3"}
     data = write({b"key": entries})
     assert read(data)[b"key"] == entries
     assert len(data) < 1_500_000 + 8 * PAGE_BYTES
 
 
-def test_a_database_with_little_in_it_has_the_five_pages_of_a_fresh_etcd() -> None:
+def test_small_database_has_five_pages_like_new_etcd() -> None:
     assert len(write({b"key": {b"k": b"v"}, b"meta": {}})) == 5 * PAGE_BYTES
 
 
-def test_memory_while_writing_is_a_page_for_each_level() -> None:
-    """The writer's own lists stay short however many entries have gone through."""
+def test_writer_buffers_one_page_per_level() -> None:
+    """The writer's buffers stay small regardless of the number of entries."""
     writer = DatabaseWriter(None)
     bucket = writer.bucket(b"key")
     for n in range(50_000):
@@ -85,7 +85,7 @@ def test_memory_while_writing_is_a_page_for_each_level() -> None:
     assert writer.waiting == 0
 
 
-def test_the_second_pass_must_bring_what_the_first_one_announced() -> None:
+def test_second_pass_must_match_first() -> None:
     writer = DatabaseWriter(None)
     writer.bucket(b"key").add(b"a", b"x")
     plan = writer.finish()
@@ -106,7 +106,7 @@ def test_entries_and_buckets_must_ascend() -> None:
         writer.bucket(b"key")
 
 
-def test_the_newer_meta_page_counts_and_the_older_one_replaces_a_torn_one() -> None:
+def test_newer_meta_page_wins_unless_torn() -> None:
     data = bytearray(write({b"key": {b"k": b"v"}}))
     assert Database(reading(bytes(data)), len(data)).meta.transaction == 2
     data[20] ^= 0xFF
@@ -118,7 +118,7 @@ def test_the_newer_meta_page_counts_and_the_older_one_replaces_a_torn_one() -> N
 
 
 @pytest.mark.parametrize("page_bytes", [512, 16_384, 65_536])
-def test_meta_pages_of_other_sizes_are_found(page_bytes: int) -> None:
+def test_reader_supports_other_page_sizes(page_bytes: int) -> None:
     meta = Meta(page_bytes, 3, 4, 7)
     data = bytes(page_bytes) + encode_meta(1, meta) + bytes(2 * page_bytes)
     assert Database(reading(data), len(data)).meta == meta
@@ -126,18 +126,18 @@ def test_meta_pages_of_other_sizes_are_found(page_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"not a database", bytes(100_000)])
-def test_what_is_no_database_is_refused_at_once(data: bytes) -> None:
+def test_open_rejects_non_database(data: bytes) -> None:
     with pytest.raises(DamagedDatabase, match=r"^invalid database$"):
         Database(reading(data), len(data))
 
 
-def test_a_file_that_was_cut_is_refused_at_once() -> None:
+def test_open_rejects_truncated_file() -> None:
     data = write({b"key": {b"k": b"v" * 9000}})
-    with pytest.raises(DamagedDatabase, match="the file only"):
+    with pytest.raises(DamagedDatabase, match="the file has only"):
         Database(reading(data[:-1]), len(data) - 1)
 
 
-def test_a_page_that_leads_back_to_itself_is_noticed() -> None:
+def test_page_cycle_is_detected() -> None:
     data = bytearray(write({b"key": {b"%06d" % n: b"v" * 50 for n in range(500)}}))
     root = Database(reading(bytes(data)), len(data))
     branch = next(number for number in range(4, root.meta.page_count) if data[number * PAGE_BYTES + 8] == 1)
@@ -159,9 +159,7 @@ flips = st.lists(st.tuples(st.integers(0, len(whole) - 1), st.integers(1, 255)),
 
 @given(flips, st.integers(0, len(whole)) | st.just(len(whole)))
 @settings(max_examples=300, deadline=None)
-def test_a_damaged_file_is_read_as_something_or_refused_as_damaged(
-    changes: list[tuple[int, int]], size: int
-) -> None:
+def test_corrupt_file_is_read_within_bounds_or_rejected(changes: list[tuple[int, int]], size: int) -> None:
     data = bytearray(whole)
     for place, bits in changes:
         data[place] ^= bits
@@ -175,7 +173,7 @@ def test_a_damaged_file_is_read_as_something_or_refused_as_damaged(
 
 @given(st.binary(max_size=4 * PAGE_BYTES), st.integers(2, 40))
 @settings(max_examples=200, deadline=None)
-def test_garbage_behind_a_valid_meta_page_only_raises_our_error(garbage: bytes, root: int) -> None:
+def test_garbage_after_valid_meta_raises_only_damaged_database(garbage: bytes, root: int) -> None:
     meta = Meta(PAGE_BYTES, root, 6, 2)
     data = encode_meta(0, meta) + encode_meta(1, meta) + garbage.ljust(4 * PAGE_BYTES, b"\2")
     try:

@@ -1,4 +1,4 @@
-"""From an etcd database to our rows and back: nothing is lost, and a later compaction does no harm."""
+"""An etcd database round-trips through backend rows, even with a concurrent compaction."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def export(table: Table, machine: Machine) -> bytes:
 
 
 @pytest.mark.parametrize("count", [0, 40, 2000])
-def test_a_snapshot_survives_the_way_through_our_rows(count: int) -> None:
+def test_snapshot_round_trips_through_backend_rows(count: int) -> None:
     table = restored(save(FULL, history(count)))
     machine = machine_in(table)
     state, records = load(export(table, machine))
@@ -102,7 +102,7 @@ def place(record: Record) -> tuple[bytes, int, int]:
     return record.key, record.mod_revision, record.sub
 
 
-def test_the_machine_answers_from_the_restored_rows() -> None:
+def test_restored_rows_load_into_state_machine() -> None:
     machine = machine_in(restored(save(FULL, history(200))))
     assert machine.revision == 203
     assert [member.is_learner for member in machine.members.all()] == [False, False, True]
@@ -116,13 +116,13 @@ def test_the_machine_answers_from_the_restored_rows() -> None:
     assert machine.auth.enabled
 
 
-def test_an_empty_database_below_its_compaction_goes_on_from_there() -> None:
+def test_empty_database_resumes_at_compaction_revision() -> None:
     state = msgspec.structs.replace(EtcdState(), compacted=50)
     assert machine_in(restored(save(state, ()))).revision == 50
 
 
-def test_a_compaction_between_the_passes_changes_nothing() -> None:
-    """The first pass asks the store what is superseded; the second must leave out exactly the same."""
+def test_compaction_between_passes_does_not_change_export() -> None:
+    """The second pass must skip exactly the records that the first pass found compacted."""
     table = restored(save(msgspec.structs.replace(FULL, compacted=-1), history(300)))
     machine = machine_in(table)
     row = table.get(META_BUCKET, META_KEY)
@@ -138,16 +138,16 @@ def test_a_compaction_between_the_passes_changes_nothing() -> None:
     assert list(keys()) == first
     assert 0 < len(first) < len(history(300))
     fresh = StoredKeys(table, 100, machine.store.holds, lambda: machine.store.compacted)
-    assert len(list(fresh())) == len(history(300))  # nobody knows better
+    assert len(list(fresh())) == len(history(300))  # after a later compaction, nothing can be skipped safely
 
 
 @pytest.mark.parametrize("lease", [StoredLease(0, 10), StoredLease(5, 10_000_000_000)])
-def test_a_state_that_cannot_be_is_refused(lease: StoredLease) -> None:
+def test_restore_rejects_invalid_state(lease: StoredLease) -> None:
     data = save(EtcdState(leases=(lease,)), ())
-    with pytest.raises(DamagedDatabase, match="what cannot be"):
+    with pytest.raises(DamagedDatabase, match="contains invalid state"):
         restored(data)
 
 
-def test_entries_are_named_and_cut_as_etcd_does_it() -> None:
+def test_tombstone_keys_have_a_suffix() -> None:
     rows = dict(key_entries(history(20)))
-    assert len({len(name) for name in rows}) == 2  # with and without the mark of a deletion
+    assert len({len(name) for name in rows}) == 2  # with and without the tombstone suffix

@@ -1,4 +1,4 @@
-"""Snapshots: etcd's database and its hash, made from our state and read again."""
+"""Export and import of etcd snapshot files."""
 
 from __future__ import annotations
 
@@ -86,20 +86,20 @@ def plain(state: object) -> object:
 
 
 @pytest.mark.parametrize("count", [0, 5, 3000])
-def test_a_state_and_its_keys_come_back_from_a_snapshot(count: int) -> None:
+def test_state_and_keys_round_trip(count: int) -> None:
     records = history(count)
     state, found = load(save(FULL, records))
     assert plain(state) == plain(FULL)
     assert found == records
 
 
-def test_an_empty_state_comes_back_from_a_snapshot() -> None:
+def test_empty_state_round_trips() -> None:
     state, found = load(save(EtcdState(), ()))
     assert plain(state) == plain(EtcdState())
     assert found == []
 
 
-def test_the_last_piece_is_the_hash_of_all_others() -> None:
+def test_last_chunk_is_sha256_of_database() -> None:
     data = save(FULL, history(500), chunk_bytes=1000)
     assert data[-HASH_BYTES:] == hashlib.sha256(data[:-HASH_BYTES]).digest()
     assert has_hash(len(data))
@@ -107,7 +107,7 @@ def test_the_last_piece_is_the_hash_of_all_others() -> None:
     assert not has_hash(len(data) - 7)
 
 
-def test_the_status_of_a_snapshot_counts_what_is_in_it() -> None:
+def test_snapshot_status_counts_all_entries() -> None:
     records = history(100)
     data = save(FULL, records)
     status = snapshot_status(lambda offset, length: data[offset : offset + length], len(data))
@@ -117,7 +117,7 @@ def test_the_status_of_a_snapshot_counts_what_is_in_it() -> None:
     assert status.total_size == len(data) - HASH_BYTES
 
 
-def test_the_hash_of_a_database_leaves_out_the_applied_index() -> None:
+def test_database_hash_excludes_applied_index() -> None:
     def computed(index: int, version: str) -> int:
         state = msgspec.structs.replace(FULL, applied_index=index, cluster_version=version)
         summed = DatabaseHash(encode_state(state, lambda: key_entries(history(1500))))
@@ -141,7 +141,7 @@ def test_the_hash_of_a_database_leaves_out_the_applied_index() -> None:
         (encode_place(5, 0) + b"t", b""),
     ],
 )
-def test_a_record_that_cannot_be_one_is_refused(name: bytes, value: bytes) -> None:
+def test_decode_record_rejects_invalid_record(name: bytes, value: bytes) -> None:
     with pytest.raises(DamagedDatabase):
         decode_record(name, value)
 
@@ -161,8 +161,8 @@ def test_a_record_that_cannot_be_one_is_refused(name: bytes, value: bytes) -> No
         (b"auth", b"authRevision", b""),
     ],
 )
-def test_an_entry_that_cannot_be_one_is_refused(bucket: bytes, key: bytes, value: bytes) -> None:
-    with pytest.raises(DamagedDatabase, match="not etcd's"):
+def test_decode_state_rejects_invalid_entry(bucket: bytes, key: bytes, value: bytes) -> None:
+    with pytest.raises(DamagedDatabase, match="invalid entry"):
         decode_state({bucket: [(key, value)]})
 
 
@@ -171,7 +171,9 @@ entries = st.lists(st.tuples(st.binary(max_size=20), st.binary(max_size=30)), ma
 
 @given(st.dictionaries(st.sampled_from([name for name, _ in encode_state(EtcdState(), list)]), entries))
 @settings(max_examples=300, deadline=None)
-def test_strange_entries_only_raise_our_error(buckets: dict[bytes, list[tuple[bytes, bytes]]]) -> None:
+def test_arbitrary_entries_raise_only_damaged_database(
+    buckets: dict[bytes, list[tuple[bytes, bytes]]],
+) -> None:
     try:
         state = decode_state(buckets)
     except DamagedDatabase:
@@ -181,7 +183,7 @@ def test_strange_entries_only_raise_our_error(buckets: dict[bytes, list[tuple[by
 
 @pytest.mark.skipif(shutil.which("etcdctl") is None, reason="etcdctl is not installed")
 @pytest.mark.parametrize("count", [0, 4000])
-def test_etcdctl_reads_and_restores_our_snapshot(tmp_path: Path, count: int) -> None:
+def test_etcdctl_reads_and_restores_exported_snapshot(tmp_path: Path, count: int) -> None:
     data = save(FULL, history(count))
     path = tmp_path / "a.db"
     path.write_bytes(data)

@@ -1,4 +1,4 @@
-"""etcd's log: what the database has not seen becomes entries of ours; damage is noticed."""
+"""Reading etcd's WAL: unapplied entries are converted, and corruption is detected."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _LENGTH = Layout("<Q")
 
 
 class Writer:
-    """Writes files of etcd's log."""
+    """Writes etcd WAL segments."""
 
     def __init__(self) -> None:
         self.files: list[tuple[str, bytes]] = []
@@ -50,7 +50,7 @@ class Writer:
     def _frame(self, kind: int, crc: int, data: bytes) -> bytes:
         record = stored.WalRecord(type=kind, crc=crc, data=data).SerializeToString()
         if not crc:
-            record = record + b"\x10\x00"  # etcd writes zeros, too
+            record = record + b"\x10\x00"  # etcd also encodes zero-valued fields
         padding = -len(record) % 8
         length = len(record) | (0x80 | padding) << 56 if padding else len(record)
         return _LENGTH.pack(length) + record + bytes(padding)
@@ -79,7 +79,7 @@ def example() -> Writer:
     return writer
 
 
-def test_a_log_of_two_files_is_read() -> None:
+def test_read_log_spans_segments() -> None:
     log = read_log(example().files)
     assert (log.member_id, log.cluster_id, log.hard_state) == (7, 9, HardState(2, 7, 4))
     assert sorted(log.entries) == [1, 2, 3, 4, 5]
@@ -89,7 +89,7 @@ def test_a_log_of_two_files_is_read() -> None:
     assert not is_etcd_log(b"TERCETWL" + bytes(8))
 
 
-def test_the_entries_after_the_database_become_ours() -> None:
+def test_unapplied_entries_are_converted() -> None:
     entries = convert(read_log(example().files), 2)
     assert entries == (
         Entry(2, 3, encode_command(Command.PUT, 0, 0, PUT)),
@@ -102,7 +102,7 @@ def test_the_entries_after_the_database_become_ours() -> None:
     assert convert(read_log(example().files), 5) == ()
 
 
-def test_an_entry_written_again_replaces_what_came_after_it() -> None:
+def test_overwritten_entry_truncates_later_entries() -> None:
     writer = Writer()
     writer.file(WHO, entry(1), entry(2), entry(3), entry(2, 4))
     log = read_log(writer.files)
@@ -112,14 +112,14 @@ def test_an_entry_written_again_replaces_what_came_after_it() -> None:
 @pytest.mark.parametrize(
     ("data", "kind", "words"),
     [
-        (stored.RaftRequest(ID=1).SerializeToString() + b"\xe2\x44\x02hi", 0, "about users"),
+        (stored.RaftRequest(ID=1).SerializeToString() + b"\xe2\x44\x02hi", 0, "an auth change"),
         (
             stored.RaftRequest(put=PUT, header=stored.RaftRequestHeader(username="u")).SerializeToString(),
-            0, "about users",
+            0, "an authenticated request",
         ),
     ],
 )  # fmt: skip
-def test_what_cannot_be_converted_is_refused(data: bytes, kind: int, words: str) -> None:
+def test_convert_rejects_auth_entries(data: bytes, kind: int, words: str) -> None:
     writer = Writer()
     writer.file(WHO, entry(1), entry(2, 2, data, kind))
     with pytest.raises(MigrationError, match=words):
@@ -127,7 +127,7 @@ def test_what_cannot_be_converted_is_refused(data: bytes, kind: int, words: str)
     assert convert(read_log(writer.files), 2) == ()
 
 
-def test_the_members_are_those_of_the_log_if_it_has_its_beginning() -> None:
+def test_members_come_from_log_if_it_starts_at_index_1() -> None:
     removed = stored.ConfChange(type=1, member_id=7).SerializeToString()
     writer = Writer()
     writer.file(WHO, entry(1, 1, ADDED, 1), entry(2, 1, removed, 1))
@@ -140,13 +140,13 @@ def test_the_members_are_those_of_the_log_if_it_has_its_beginning() -> None:
 
 
 def changed(kind: int, member: StoredMember, *, promoted: bool = False) -> bytes:
-    """A change of the members as etcd writes it."""
+    """Encode a configuration change as etcd does."""
     context = msgspec.json.decode(msgspec.json.encode(member)) | ({"isPromote": True} if promoted else {})
     change = stored.ConfChange(type=kind, member_id=member.id, context=msgspec.json.encode(context))
     return change.SerializeToString()
 
 
-def test_changes_of_the_members_that_the_database_has_not_seen_become_ours() -> None:
+def test_unapplied_conf_changes_are_converted() -> None:
     new = StoredMember(id=8, peer_urls=("http://b:1",), is_learner=True)
     writer = Writer()
     writer.file(
@@ -176,7 +176,7 @@ def test_changes_of_the_members_that_the_database_has_not_seen_become_ours() -> 
     assert [one.kind == EntryKind.CONF_CHANGE for one in convert(log, 0)] == [True, True, True, False, True]
 
 
-def test_a_file_that_does_not_continue_the_one_before_is_refused() -> None:
+def test_segment_with_wrong_initial_checksum_is_rejected() -> None:
     first, second = example(), Writer()
     second.file(WHO, entry(9))
     second.file(WHO, entry(10))
@@ -186,7 +186,7 @@ def test_a_file_that_does_not_continue_the_one_before_is_refused() -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.integers(0, 1000), st.integers(1, 255), st.integers(0, 400))
-def test_damage_is_noticed_or_harmless(place: int, bits: int, cut: int) -> None:
+def test_corruption_is_detected_or_harmless(place: int, bits: int, cut: int) -> None:
     name, data = example().files[0]
     damaged = bytearray(data[: len(data) - cut] if cut < len(data) else data)
     damaged[place % len(damaged)] ^= bits
@@ -199,7 +199,7 @@ def test_damage_is_noticed_or_harmless(place: int, bits: int, cut: int) -> None:
         assert found == whole.entries[index]
 
 
-def test_a_file_of_api_2_that_a_crash_cut_off_is_passed_over_for_the_one_before() -> None:
+def test_truncated_snap_file_falls_back_to_previous() -> None:
     whole = store_file([MemberView(7, "a", ("http://a:1",), ())])
     none = EtcdLog(entries={}, snapshots={})
     store = v2_store_at(none, 1, [whole[:-9], b"", whole])

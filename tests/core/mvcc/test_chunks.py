@@ -1,4 +1,4 @@
-"""Records on disk: the rows of a chunk, damage in them, and which chunks are to be written anew."""
+"""On-disk chunks: their rows, corruption detection, and the selection of chunks to rewrite."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def lengths(records: list[Record]) -> list[int]:
 
 @st.composite
 def chunks(draw: st.DrawFn) -> Chunk:
-    """Records by age: gaps between revisions, several to one revision, wire forms that may be empty."""
+    """Generate records in order, with revision gaps, several per revision, and possibly empty values."""
     revision, found = draw(st.integers(1, 2**40)), []
     for gap, subs in draw(st.lists(st.tuples(st.integers(1, 3), st.integers(1, 3)), min_size=1, max_size=30)):
         revision += gap
@@ -57,19 +57,19 @@ def chunks(draw: st.DrawFn) -> Chunk:
 
 
 @given(st.lists(st.tuples(st.integers(0, 2**63 - 1), st.integers(0, 2**32 - 1)), min_size=2, max_size=2))
-def test_keys_sort_as_the_places_that_they_name(pairs: list[tuple[int, int]]) -> None:
+def test_chunk_keys_sort_by_position(pairs: list[tuple[int, int]]) -> None:
     one, other = (place_of(record(*pair)) for pair in pairs)
     assert (one < other) == (pairs[0] < pairs[1]) == (chunk_key(one) < chunk_key(other))
     assert place_of_key(chunk_key(one)) == one
 
 
 @pytest.mark.parametrize("length", [0, 11, 13])
-def test_a_key_of_another_length_is_damage(length: int) -> None:
+def test_chunk_key_of_the_wrong_length_is_corruption(length: int) -> None:
     with pytest.raises(Corruption, match=f"a key of {length} bytes"):
         place_of_key(bytes(length))
 
 
-def test_a_chunk_ends_at_its_bounds() -> None:
+def test_chunks_respect_the_byte_and_record_limits() -> None:
     half = CHUNK_BYTES // 2
     assert lengths([]) == []
     assert lengths(sized(half, half)) == [2]
@@ -79,11 +79,11 @@ def test_a_chunk_ends_at_its_bounds() -> None:
     assert lengths(sized(1, 3 * CHUNK_BYTES, 1, 1)) == [1, 1, 2]
     assert lengths(sized(*[1] * CHUNK_RECORDS)) == [CHUNK_RECORDS]
     assert lengths(sized(*[1] * (2 * CHUNK_RECORDS + 1))) == [CHUNK_RECORDS, CHUNK_RECORDS, 1]
-    assert lengths(sized(half, half, half, half + 1)) == [2, 1, 1], "each counts for itself"
+    assert lengths(sized(half, half, half, half + 1)) == [2, 1, 1], "the size is counted per chunk"
 
 
 @given(chunks())
-def test_every_record_of_a_chunk_is_found_and_nothing_else(chunk: Chunk) -> None:
+def test_lookup_finds_exactly_the_records_of_a_chunk(chunk: Chunk) -> None:
     row = encode_data(chunk)
     for one in chunk:
         assert data_in(row, one.mod_revision, one.sub) == one.data
@@ -96,7 +96,7 @@ def test_every_record_of_a_chunk_is_found_and_nothing_else(chunk: Chunk) -> None
 
 
 @given(chunks(), st.data())
-def test_many_are_found_as_each_alone(chunk: Chunk, data: st.DataObject) -> None:
+def test_find_all_matches_individual_lookups(chunk: Chunk, data: st.DataObject) -> None:
     wanted = data.draw(st.lists(st.sampled_from(chunk), unique_by=place_of, min_size=1).map(by_age))
     found = [b"before"]
     find_all(encode_data(chunk), [place_of(one) for one in wanted], found)
@@ -104,7 +104,7 @@ def test_many_are_found_as_each_alone(chunk: Chunk, data: st.DataObject) -> None
 
 
 @pytest.mark.parametrize("step", [1, 2, 3])
-def test_many_are_found_between_others(step: int) -> None:
+def test_find_all_skips_unrequested_records(step: int) -> None:
     chunk = sized(*range(60))
     found: list[bytes] = []
     find_all(encode_data(chunk), [place_of(one) for one in chunk[step - 1 :: step]], found)
@@ -112,7 +112,7 @@ def test_many_are_found_between_others(step: int) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 17, 40])
-def test_one_missing_among_many_is_damage(count: int) -> None:
+def test_find_all_raises_corruption_for_a_missing_record(count: int) -> None:
     chunk = sized(*range(count))
     row = encode_data(chunk)
     for place in (place_of(chunk[0]) - 1, place_of(chunk[-1]) + 1):
@@ -125,9 +125,7 @@ def by_age(chunk: Chunk) -> Chunk:
 
 
 @given(chunks(), chunks(), st.data())
-def test_what_is_stored_is_read_again_but_for_what_is_gone(
-    one: Chunk, other: Chunk, data: st.DataObject
-) -> None:
+def test_stored_records_round_trip_except_gone_ones(one: Chunk, other: Chunk, data: st.DataObject) -> None:
     last = one[-1].mod_revision
     other = [Record(r.key, 0, r.mod_revision + last, r.sub, 0, 0, r.data) for r in other]
     memory = Memory()
@@ -143,7 +141,7 @@ def test_what_is_stored_is_read_again_but_for_what_is_gone(
     assert list(stored_records(memory)) == expected
 
 
-def test_rows_that_do_not_agree_are_damage() -> None:
+def test_mismatched_index_and_value_rows_are_corruption() -> None:
     chunk = sized(1, 2, 3)
     others = ([chunk[0], record(3, 1), chunk[2]], [*chunk[:2], record(5)])
     for wrong in (chunk[:2], [*chunk, record(9)], *others):
@@ -158,7 +156,7 @@ def test_rows_that_do_not_agree_are_damage() -> None:
     with pytest.raises(Corruption, match=r"revision 2\.0"):
         list(stored_records(memory))
     memory.store(chunk)
-    memory.rows[DATA_BUCKET, key] = memory.rows[DATA_BUCKET, key][:30]  # within the table
+    memory.rows[DATA_BUCKET, key] = memory.rows[DATA_BUCKET, key][:30]  # inside the offset table
     with pytest.raises(Corruption, match=r"revision 2\.0"):
         list(stored_records(memory))
     with pytest.raises(Corruption, match="cannot be decoded"):
@@ -166,11 +164,11 @@ def test_rows_that_do_not_agree_are_damage() -> None:
 
 
 @given(st.sets(st.integers(0, 2**95 - 1), max_size=9))
-def test_places_that_are_gone_are_read_again(places: set[Place]) -> None:
+def test_gone_positions_round_trip(places: set[Place]) -> None:
     assert decode_gone(encode_gone(sorted(places))) == places
 
 
-def test_a_row_of_gone_places_has_whole_ones() -> None:
+def test_gone_row_of_the_wrong_length_is_corruption() -> None:
     with pytest.raises(Corruption, match="dropped records has 13 bytes"):
         decode_gone(bytes(13))
 
@@ -180,14 +178,14 @@ def at(revision: int) -> Place:
 
 
 def mapped(*counts: int) -> ChunkMap:
-    """Chunks of so many records of a revision each, the first at revision 100, the next at 200, ..."""
+    """Return chunks with these record counts, starting at revisions 100, 200 and so on."""
     found = ChunkMap()
     for number, count in enumerate(counts, 1):
         found.add(at(100 * number), count)
     return found
 
 
-def test_a_record_is_in_the_last_chunk_that_begins_before_it() -> None:
+def test_record_belongs_to_the_last_chunk_that_starts_before_it() -> None:
     chunk_map = mapped(50, 50, 50)
     places = [at(revision) for revision in (99, 100, 149, 199, 200, 250, 300, 999)]
     of = [None, at(100), at(100), at(100), at(200), at(200), at(300), at(300)]
@@ -198,7 +196,7 @@ def test_a_record_is_in_the_last_chunk_that_begins_before_it() -> None:
     assert ChunkMap().run_of([at(1), at(2)], 0) == (None, 2)
 
 
-def test_a_chunk_is_stale_when_less_than_half_of_it_is_wanted() -> None:
+def test_chunk_is_stale_when_less_than_half_is_live() -> None:
     chunk_map = mapped(4, 4)
     for revision in (200, 201):
         chunk_map.drop(at(revision))
@@ -207,12 +205,12 @@ def test_a_chunk_is_stale_when_less_than_half_of_it_is_wanted() -> None:
     chunk_map.drop(at(203))
     assert chunk_map.has_stale
     assert chunk_map.take_stale(9) == [[at(200)]]
-    assert chunk_map.take_stale(9) == [], "it was taken"
-    chunk_map.drop(at(99))  # of no chunk
+    assert chunk_map.take_stale(9) == [], "a stale chunk is returned only once"
+    chunk_map.drop(at(99))  # belongs to no chunk
     assert chunk_map.wanted(at(100)) == 4
 
 
-def test_what_is_gone_is_written_once_and_not_for_what_is_written_anew() -> None:
+def test_gone_rows_are_written_once_and_not_for_rewritten_chunks() -> None:
     chunk_map = mapped(4, 4, 4)
     assert not chunk_map.has_stale
     for revision in (100, 200, 201, 202, 300):
@@ -235,7 +233,7 @@ def test_what_is_gone_is_written_once_and_not_for_what_is_written_anew() -> None
     ]
 
 
-def test_what_the_disk_knows_to_be_gone_is_not_written_again() -> None:
+def test_stored_gone_rows_are_not_written_again() -> None:
     chunk_map = ChunkMap()
     chunk_map.add(at(100), 4, [at(100)])
     chunk_map.add(at(200), 4, [at(200), at(201), at(202)])
@@ -245,10 +243,10 @@ def test_what_the_disk_knows_to_be_gone_is_not_written_again() -> None:
     assert chunk_map.take_stale(1) == [[at(200)]]
     assert not chunk_map.has_stale
     chunk_map.drop(at(101))
-    assert chunk_map.has_stale, "the disk does not know"
+    assert chunk_map.has_stale, "the gone row is out of date"
 
 
-def test_small_neighbours_become_one_and_an_empty_chunk_goes_alone() -> None:
+def test_small_neighbors_merge_and_empty_chunks_are_deleted_alone() -> None:
     small = CHUNK_RECORDS // 16
     for count, run in ((small - 1, 2), (small, 1)):
         chunk_map = mapped(4, count, 400)
@@ -262,7 +260,7 @@ def test_small_neighbours_become_one_and_an_empty_chunk_goes_alone() -> None:
     assert (len(chunk_map), chunk_map.chunk_of(at(150)), chunk_map.wanted(at(200))) == (2, None, 1)
 
 
-def test_no_chunk_is_in_two_runs_and_a_limit_is_kept_but_for_empty_ones() -> None:
+def test_runs_are_disjoint_and_the_limit_excludes_empty_chunks() -> None:
     chunk_map = mapped(*[4] * 6)
     for number in (4, 1):  # the fourth becomes stale before the first
         for revision in range(3):

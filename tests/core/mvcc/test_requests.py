@@ -1,4 +1,4 @@
-"""What requests answer and what they are refused for, as recorded from etcd 3.4.23."""
+"""Responses and errors of KV requests, as recorded from etcd 3.4.23."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Put, Delete, Range = rpc.PutRequest, rpc.DeleteRangeRequest, rpc.RangeRequest
 
 
 class Shop:
-    """A machine with the requests spelled short."""
+    """A state machine with shorthand methods for requests."""
 
     def __init__(self, **pairs: str) -> None:
         self.machine = Machine()
@@ -60,7 +60,7 @@ def nested(*success: rpc.RequestOp, failure: tuple[rpc.RequestOp, ...] = ()) -> 
     return rpc.RequestOp(request_txn=rpc.TxnRequest(success=success, failure=failure))
 
 
-def test_a_put_counts_versions_and_a_deletion_starts_them_anew() -> None:
+def test_put_after_deletion_restarts_the_version() -> None:
     shop = Shop(foo="bar")
     shop.put(b"foo", b"bar2")
     shop.apply(Command.DELETE_RANGE, Delete(key=b"foo"))
@@ -69,11 +69,11 @@ def test_a_put_counts_versions_and_a_deletion_starts_them_anew() -> None:
     assert (kv.create_revision, kv.mod_revision, kv.version, kv.value) == (5, 5, 1, b"bar3")
 
 
-def test_prev_kv_shows_what_a_put_replaced_and_nothing_for_a_new_key() -> None:
+def test_prev_kv_returns_the_replaced_value_if_any() -> None:
     shop = Shop(foo="bar")
     assert rpc.PutResponse.FromString(shop.put(b"foo", b"x", prev_kv=True).body).prev_kv.value == b"bar"
     assert shop.put(b"fresh", b"x", prev_kv=True).body == b""
-    assert shop.put(b"foo", b"y").body == b"", "nobody asked"
+    assert shop.put(b"foo", b"y").body == b"", "prev_kv was not requested"
     asked, unasked, fresh = shop.txn(rpc.TxnRequest(success=[
         put_op(b"foo", b"z", prev_kv=True), put_op(b"fresh"), put_op(b"other", prev_kv=True),
     ])).responses  # fmt: skip
@@ -81,7 +81,7 @@ def test_prev_kv_shows_what_a_put_replaced_and_nothing_for_a_new_key() -> None:
     assert not unasked.response_put.HasField("prev_kv") and not fresh.response_put.HasField("prev_kv")
 
 
-def test_ignore_value_and_ignore_lease_keep_what_is_there() -> None:
+def test_ignore_value_and_ignore_lease_keep_the_existing_ones() -> None:
     shop = Shop()
     shop.apply(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=5, TTL=10))
     shop.put(b"foo", b"bar", lease=5)
@@ -95,19 +95,19 @@ def test_ignore_value_and_ignore_lease_keep_what_is_there() -> None:
 
 
 @pytest.mark.parametrize("option", ["ignore_value", "ignore_lease"])
-def test_there_must_be_something_to_keep(option: str) -> None:
+def test_ignore_options_require_an_existing_key(option: str) -> None:
     shop = Shop()
     assert shop.put(b"nokey", **{option: True}).error == rpc_errors.KEY_NOT_FOUND
     assert shop.machine.revision == 1
 
 
-def test_a_deletion_that_finds_nothing_takes_no_revision() -> None:
+def test_deleting_nothing_keeps_the_revision() -> None:
     shop = Shop(a="1")
     outcome = shop.apply(Command.DELETE_RANGE, Delete(key=b"zz"))
     assert (outcome.revision, outcome.body, outcome.events) == (2, b"", ())
 
 
-def test_a_deletion_of_a_range_is_one_revision_and_shows_what_went() -> None:
+def test_range_deletion_is_one_revision_and_returns_prev_kvs() -> None:
     shop = Shop(d1="1", d2="2", e="3")
     outcome = shop.apply(Command.DELETE_RANGE, Delete(key=b"d", range_end=b"e", prev_kv=True))
     response = rpc.DeleteRangeResponse.FromString(outcome.body)
@@ -116,13 +116,13 @@ def test_a_deletion_of_a_range_is_one_revision_and_shows_what_went() -> None:
     assert [(e.record.mod_revision, e.record.sub) for e in outcome.events] == [(5, 0), (5, 1)]
 
 
-def test_a_limit_counts_all_and_says_that_there_is_more() -> None:
+def test_limit_keeps_the_full_count_and_sets_more() -> None:
     shop = Shop(a="b", a1="1", a2="2", a3="3", b="x")
     response = shop.range(key=b"a", range_end=b"b", limit=2)
     assert ([kv.key for kv in response.kvs], response.more, response.count) == ([b"a", b"a1"], True, 4)
 
 
-def test_the_largest_limit_is_no_limit_in_the_present_the_past_and_a_transaction() -> None:
+def test_maximum_limit_works_for_current_historical_and_txn_ranges() -> None:
     shop = Shop(a="1", b="2")
     most = Range(key=b"a", range_end=b"\0", limit=2**63 - 1)
     assert shop.keys(key=b"a", range_end=b"\0", limit=2**63 - 1) == [b"a", b"b"]
@@ -131,7 +131,7 @@ def test_the_largest_limit_is_no_limit_in_the_present_the_past_and_a_transaction
     assert [kv.key for kv in both.responses[1].response_range.kvs] == [b"a", b"b", b"c"]
 
 
-def test_orders_sort_by_every_target() -> None:
+def test_every_sort_target_is_supported() -> None:
     shop = Shop(a="b", a1="1", a2="v2", a3="v3")
     shop.put(b"a1", b"zz")
     span = {"key": b"a", "range_end": b"b", "sort_order": Range.DESCEND}
@@ -142,7 +142,7 @@ def test_orders_sort_by_every_target() -> None:
     assert shop.keys(sort_target=Range.KEY, **span) == [b"a3", b"a2", b"a1", b"a"]
 
 
-def test_a_sort_target_without_an_order_sorts_upwards_what_the_limit_left() -> None:
+def test_sort_target_without_order_sorts_ascending_after_the_limit() -> None:
     shop = Shop(a="b", a1="1", a2="2")
     shop.put(b"a", b"again")
     assert shop.keys(key=b"a", range_end=b"b", sort_target=Range.MOD) == [b"a1", b"a2", b"a"]
@@ -158,7 +158,7 @@ def test_revision_bounds_are_inclusive_and_do_not_change_the_count() -> None:
     assert shop.keys(max_create_revision=3, **everything) == [b"a", b"b"]
 
 
-def test_keys_only_and_count_only_leave_out_what_they_say() -> None:
+def test_keys_only_omits_values_and_count_only_omits_keys() -> None:
     shop = Shop(foo="bar")
     kv = shop.range(key=b"foo", keys_only=True).kvs[0]
     assert (kv.value, kv.version, kv.mod_revision) == (b"", 1, 2)
@@ -167,7 +167,7 @@ def test_keys_only_and_count_only_leave_out_what_they_say() -> None:
 
 
 @pytest.mark.parametrize("end", [b"", b"c"])
-def test_each_way_to_show_less_works_for_one_key_and_for_many(end: bytes) -> None:
+def test_every_filter_works_for_a_single_key_and_a_range(end: bytes) -> None:
     """a: created at 2, changed at 4; b: created and changed at 3."""
     shop = Shop(a="1", b="2")
     shop.put(b"a", b"3")
@@ -196,7 +196,7 @@ def test_an_inverted_range_is_empty() -> None:
     assert shop.range(key=b"a3", range_end=b"a1").count == 0
 
 
-def test_old_revisions_stay_readable_while_writes_go_on() -> None:
+def test_old_revisions_stay_readable_during_writes() -> None:
     shop = Shop(foo="1")
     for number in range(2, 50):
         shop.put(b"foo", str(number).encode())
@@ -205,7 +205,7 @@ def test_old_revisions_stay_readable_while_writes_go_on() -> None:
     assert shop.range(key=b"\x00", range_end=b"\x00", revision=4).count == 2
 
 
-def test_a_compaction_refuses_older_reads_and_keeps_its_own_revision_readable() -> None:
+def test_compaction_rejects_older_reads_but_not_its_own_revision() -> None:
     shop = Shop()
     for number in range(6):
         shop.put(b"k", b"v%d" % number)
@@ -222,7 +222,7 @@ def test_a_compaction_refuses_older_reads_and_keeps_its_own_revision_readable() 
     assert caught.value == rpc_errors.FUTURE_REVISION
 
 
-def test_operations_of_a_transaction_see_the_writes_before_them_and_share_a_revision() -> None:
+def test_txn_operations_see_earlier_writes_and_share_a_revision() -> None:
     shop = Shop(a="1")
     operations = [range_op(b"a"), put_op(b"b"), range_op(b"b"), delete_op(b"a")]
     response = shop.txn(rpc.TxnRequest(success=operations))
@@ -240,7 +240,7 @@ def test_operations_of_a_transaction_see_the_writes_before_them_and_share_a_revi
     (b"\0", b"\0", [b"a", b"b", b"c", b"e"], [b"a", b"c", b"d"]), (b"d", b"e", [], [b"d"]),
     (b"b", b"", [b"b"], []), (b"d", b"", [], [b"d"]),
 ])  # fmt: skip
-def test_a_range_of_a_transaction_sees_its_writes_exactly_within_its_ends(
+def test_txn_range_sees_pending_writes_only_within_its_bounds(
     key: bytes, range_end: bytes, now: list[bytes], then: list[bytes]
 ) -> None:
     shop = Shop(a="1", c="1", d="1")
@@ -256,7 +256,7 @@ def test_a_range_of_a_transaction_sees_its_writes_exactly_within_its_ends(
     assert [one.more for one in answers] == [False, len(now) > 1, False, len(then) > 1]
 
 
-def test_nested_comparisons_are_judged_before_anything_is_written() -> None:
+def test_nested_comparisons_are_evaluated_before_any_write() -> None:
     shop = Shop(a="1")
     inner = rpc.TxnRequest(
         compare=[rpc.Compare(key=b"b", target=rpc.Compare.VERSION, version=0)],
@@ -291,7 +291,7 @@ def test_comparisons_decide_the_branch(compare: rpc.Compare, holds: bool) -> Non
 
 
 @pytest.mark.parametrize(("revision", "value"), [(0, b"4"), (3, b"1"), (4, b"3")])
-def test_a_range_of_a_transaction_may_be_of_any_revision_there_is(revision: int, value: bytes) -> None:
+def test_txn_range_can_read_any_retained_revision(revision: int, value: bytes) -> None:
     shop = Shop(a="1", b="2")
     shop.put(b"a", b"3")
     shop.apply(Command.COMPACTION, rpc.CompactionRequest(revision=3))
@@ -299,7 +299,7 @@ def test_a_range_of_a_transaction_may_be_of_any_revision_there_is(revision: int,
     assert found.response_range.kvs[0].value == value
 
 
-def test_a_put_of_a_transaction_hangs_its_key_on_the_lease() -> None:
+def test_txn_put_attaches_its_key_to_the_lease() -> None:
     shop = Shop(a="1")
     shop.apply(Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=5, TTL=10))
     shop.txn(rpc.TxnRequest(success=[put_op(b"b", lease=5), put_op(b"a", lease=5)]))
@@ -312,7 +312,7 @@ def test_a_put_of_a_transaction_hangs_its_key_on_the_lease() -> None:
     assert shop.keys(key=b"a", range_end=b"c") == [b"a"]
 
 
-def test_a_transaction_with_one_bad_operation_does_nothing() -> None:
+def test_txn_with_one_invalid_operation_has_no_effect() -> None:
     shop = Shop(a="1")
     shop.apply(Command.COMPACTION, rpc.CompactionRequest(revision=2))
     for bad, error in [
@@ -326,7 +326,7 @@ def test_a_transaction_with_one_bad_operation_does_nothing() -> None:
         assert (outcome.error, outcome.revision, outcome.events) == (error, 2, ())
 
 
-def test_bad_operations_of_the_branch_not_taken_do_not_matter() -> None:
+def test_invalid_operations_in_the_other_branch_are_ignored() -> None:
     shop = Shop(a="1")
     assert shop.txn(rpc.TxnRequest(failure=[put_op(b"x", lease=99)])).succeeded
 
@@ -351,7 +351,7 @@ def test_bad_operations_of_the_branch_not_taken_do_not_matter() -> None:
         ([nested(delete_op(b"a"), put_op(b"c")), put_op(b"b")], None),
         ([delete_op(b"a"), delete_op(b"a", b"c")], None),
         ([put_op(b"c"), delete_op(b"a", b"c")], None),
-        ([put_op(b"b"), delete_op(b"a", b"\x00")], None),  # etcd takes this range for an empty one
+        ([put_op(b"b"), delete_op(b"a", b"\x00")], None),  # etcd treats this range as empty
         ([put_op(b"")], rpc_errors.EMPTY_KEY),
         ([nested(put_op(b""))], rpc_errors.EMPTY_KEY),
         ([rpc.RequestOp()], rpc_errors.KEY_NOT_FOUND),

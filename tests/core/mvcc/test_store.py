@@ -1,4 +1,4 @@
-"""The store's own duties: compaction in steps, the past for watchers, hashes, the index of watchers."""
+"""The MVCC store: physical compaction, event history, hashes and the watch index."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def compact(store: Store, revision: int) -> None:
     st.binary(max_size=300),
     st.integers(-(2**63), 2**63 - 1),
 )
-def test_records_are_the_bytes_that_protobuf_would_write(
+def test_record_encoding_matches_protobuf(
     key: bytes, create: int, mod: int, version: int, value: bytes, lease: int
 ) -> None:
     message = kv_pb2.KeyValue(
@@ -55,12 +55,12 @@ def test_records_are_the_bytes_that_protobuf_would_write(
 
 
 @given(st.integers(0, 2**63 - 1))
-def test_varints_are_those_of_protobuf(number: int) -> None:
+def test_varint_encoding_matches_protobuf(number: int) -> None:
     encoded = kv_pb2.KeyValue(version=number).SerializeToString()
     assert encoded == (b"\x20" + encode_varint(number) if number else b"")
 
 
-def test_a_key_with_a_long_history_is_scrubbed_in_bounded_steps() -> None:
+def test_long_history_is_compacted_in_bounded_steps() -> None:
     store = Store()
     for _ in range(5_000):
         put(store, b"hot")
@@ -76,7 +76,7 @@ def test_a_key_with_a_long_history_is_scrubbed_in_bounded_steps() -> None:
     assert not store.holds(b"hot", 5_000, 0) and store.holds(b"hot", 5_001, 0)
 
 
-def test_events_carry_their_kind_and_what_they_replaced() -> None:
+def test_events_carry_their_type_and_previous_value() -> None:
     store = Store()
     put(store, b"k", value=b"1")
     put(store, b"k", value=b"2")
@@ -93,7 +93,7 @@ def seen(events: list[Event]) -> list[tuple[int, bytes]]:
 
 
 def three_and_more() -> Store:
-    """Revision 2 writes a, b and c, 3 b, 4 a and b, 5 b, 6 z."""
+    """Return a store in which revision 2 changes a, b and c; 3 b; 4 a and b; 5 b; and 6 z."""
     store = Store()
     put(store, b"a", b"b", b"c")
     put(store, b"b")
@@ -110,7 +110,7 @@ PAST = [(2, b"a"), (2, b"b"), (2, b"c"), (3, b"b"), (4, b"a"), (4, b"b"), (5, b"
     (0, [3, 4, 5, 6, 7]), (1, [3, 4, 5, 6, 7]), (3, [3, 5, 7]), (4, [4, 7]), (5, [5, 7]), (7, [6, 7]),
     (8, [7]), (99, [7]),
 ])  # fmt: skip
-def test_the_past_comes_in_whole_revisions_until_the_limit_is_reached(limit: int, ends: list[int]) -> None:
+def test_events_since_returns_whole_revisions_up_to_the_limit(limit: int, ends: list[int]) -> None:
     store, revision = three_and_more(), 2
     for end in ends:
         events, after = store.events_since(revision, b"", None, limit)
@@ -119,7 +119,7 @@ def test_the_past_comes_in_whole_revisions_until_the_limit_is_reached(limit: int
     assert store.events_since(7, b"", None, limit) == ([], 7)
 
 
-def test_the_limit_counts_what_is_looked_at_and_not_what_is_found() -> None:
+def test_events_since_limit_counts_examined_events() -> None:
     store = three_and_more()
     assert store.events_since(2, b"x", None, 4) == ([], 4)
     events, after = store.events_since(2, b"b", b"c", 6)
@@ -127,7 +127,7 @@ def test_the_limit_counts_what_is_looked_at_and_not_what_is_found() -> None:
 
 
 @pytest.mark.parametrize(("limit", "ends"), [(1, [3, 4, 5, 7]), (2, [4, 7]), (3, [5, 7]), (4, [7]), (9, [7])])
-def test_the_past_of_one_key_is_its_own_history(limit: int, ends: list[int]) -> None:
+def test_events_since_for_one_key_uses_its_history(limit: int, ends: list[int]) -> None:
     store, revision = three_and_more(), 2
     for end in ends:
         events, after = store.events_since(revision, b"b", b"b\0", limit)
@@ -138,7 +138,7 @@ def test_the_past_of_one_key_is_its_own_history(limit: int, ends: list[int]) -> 
 
 
 @pytest.mark.parametrize(("limit", "ends"), [(1, [3, 4, 5, 6]), (3, [3, 5, 6]), (4, [4, 6]), (99, [6])])
-def test_changes_come_in_whole_revisions_up_to_the_last_wanted(limit: int, ends: list[int]) -> None:
+def test_changes_returns_whole_revisions_up_to_last(limit: int, ends: list[int]) -> None:
     store, revision = three_and_more(), 2
     for end in ends:
         records, after = store.changes(revision, limit, 5)
@@ -148,7 +148,7 @@ def test_changes_come_in_whole_revisions_up_to_the_last_wanted(limit: int, ends:
     assert store.changes(6, limit, 5) == ([], 6)
 
 
-def test_a_revision_of_many_events_is_walked_in_steps_and_is_one_all_the_same() -> None:
+def test_large_revision_is_read_in_steps_but_returned_whole() -> None:
     store = Store()
     keys = [b"%04d" % number for number in range(2 * PAGE_KEYS + 1)]
     put(store, *keys)
@@ -161,7 +161,7 @@ def test_a_revision_of_many_events_is_walked_in_steps_and_is_one_all_the_same() 
     assert sum(1 for _ in exactly.events_in_pages(2, b"", None, 1)) == 0
 
 
-def test_a_compaction_forgets_what_no_read_can_see() -> None:
+def test_compaction_drops_records_that_no_read_can_see() -> None:
     store = Store()
     for _ in range(5):
         put(store, b"hot")
@@ -172,7 +172,7 @@ def test_a_compaction_forgets_what_no_read_can_see() -> None:
     assert [(r.key, r.mod_revision) for r in store.records()] == [(b"hot", 6), (b"late", 9)]
 
 
-def test_a_deletion_at_the_compacted_revision_is_still_told_to_watchers() -> None:
+def test_watchers_see_a_deletion_at_the_compacted_revision() -> None:
     store = Store()
     put(store, b"k")
     delete(store, b"k")
@@ -185,7 +185,7 @@ def test_a_deletion_at_the_compacted_revision_is_still_told_to_watchers() -> Non
     assert b"k" not in [record.key for record in store.records()]
 
 
-def test_scrubbing_in_steps_is_invisible() -> None:
+def test_physical_compaction_progress_is_not_observable() -> None:
     slow, fast = Store(), Store()
     for store in (slow, fast):
         for round_ in range(20):
@@ -205,7 +205,7 @@ def test_scrubbing_in_steps_is_invisible() -> None:
     assert steps > 3
 
 
-def test_a_store_loaded_from_its_records_tells_the_same_past() -> None:
+def test_loaded_store_has_the_same_event_history() -> None:
     store = Store()
     put(store, b"a", b"b")
     put(store, b"a")
@@ -220,7 +220,7 @@ def test_a_store_loaded_from_its_records_tells_the_same_past() -> None:
     assert [r.key for r in again.select(b"", None, again.revision)] == [b"a"]
 
 
-def test_a_loaded_store_still_tells_of_a_deletion_at_its_compaction() -> None:
+def test_loaded_store_keeps_a_deletion_at_the_compacted_revision() -> None:
     store = Store()
     put(store, b"k")
     delete(store, b"k")
@@ -234,7 +234,7 @@ def test_a_loaded_store_still_tells_of_a_deletion_at_its_compaction() -> None:
     assert latest is not None and latest.version == 1
 
 
-def test_the_hash_is_etcds_number() -> None:
+def test_hash_matches_etcd() -> None:
     """Recorded from etcd 3.4.23: an empty store, then hk=v1, hk=v2, hk2=v."""
     store = Store()
     assert hash_history(store, 1) == 1084519789
@@ -245,7 +245,7 @@ def test_the_hash_is_etcds_number() -> None:
     assert hash_history(store, 2) == 1376810886
 
 
-def test_the_hash_is_etcds_number_after_a_compaction_too() -> None:
+def test_hash_matches_etcd_after_a_compaction() -> None:
     """Recorded from etcd 3.4.23."""
     store = Store()
     put(store, b"a", value=b"1")
@@ -260,7 +260,7 @@ def test_the_hash_is_etcds_number_after_a_compaction_too() -> None:
     assert hash_history(store, 5) == 1702593555
 
 
-def test_a_draft_changes_nothing_until_its_delta_is_applied() -> None:
+def test_write_txn_changes_nothing_until_its_delta_is_applied() -> None:
     store = Store()
     put(store, b"a")
     draft = WriteTxn(store)
@@ -308,7 +308,7 @@ def test_the_watch_index_finds_exactly_the_ranges_that_hold_a_key(
         assert sorted(index.matching(key)) == expected
 
 
-def test_an_index_without_watchers_is_empty_again() -> None:
+def test_watch_index_is_empty_after_removing_all_watchers() -> None:
     index: WatchIndex[int] = WatchIndex()
     shapes = [(b"a", b"a\0"), (b"a", b"b"), (b"a", None), (b"a", b"bc"), (b"\xff", b"\xff\0")]
     for number, (start, end) in enumerate(shapes):

@@ -1,4 +1,4 @@
-"""One node of the core in a chosen situation, for tests of single claims: init, act, check."""
+"""Helpers that put a single Raft node into a chosen state, for unit tests."""
 
 from __future__ import annotations
 
@@ -45,19 +45,19 @@ __all__ = [
 
 
 def entries_of(terms: Sequence[int], first: int = 1) -> tuple[Entry, ...]:
-    """Entries of these terms, the first with index ``first``."""
+    """Return entries with these terms, starting at index ``first``."""
     return tuple(Entry(term, first + k, b"%d" % (first + k)) for k, term in enumerate(terms))
 
 
 class Node:
-    """A core and the effects of its last step; its disk and its state machine answer when told."""
+    """A Raft state and the effects of its last step. The test drives its disk and state machine."""
 
     def __init__(self, state: RaftState) -> None:
         self.state = state
         self.effects = Effects()
 
     def do(self, *events: Event) -> Effects:
-        """Let events happen; the effects of the last one."""
+        """Step through ``events`` and return the effects of the last one."""
         for event in events:
             self.state, self.effects = step(self.state, event)
         return self.effects
@@ -66,7 +66,7 @@ class Node:
         return self.do(*[Receive(message) for message in messages])
 
     def tick(self, times: int) -> list[Message]:
-        """Let ticks pass; all that was sent."""
+        """Tick ``times`` times and return all messages sent."""
         found: list[Message] = []
         for _ in range(times):
             effects = self.do(Tick())
@@ -74,15 +74,15 @@ class Node:
         return found
 
     def time_out(self) -> list[Message]:
-        """Let ticks pass until the node campaigns; what it sent."""
+        """Tick until the election timeout elapses and return all messages sent."""
         return self.tick(self.state.election_timeout - self.state.election_elapsed)
 
     def write(self) -> Effects:
-        """The whole log becomes durable."""
+        """Report the whole log as durable."""
         return self.do(Persisted(self.state.log.last_index, self.state.log.last_term))
 
     def apply(self) -> Effects:
-        """All that was released is applied."""
+        """Report all released entries as applied."""
         return self.do(Applied(self.state.released_index))
 
     @property
@@ -91,7 +91,7 @@ class Node:
         log = self.state.log
         return [entry.term for entry in log.entries(log.base_index + 1, log.last_index)]
 
-    # Messages of others, as this node would get them.
+    # Builders for messages from other nodes to this one.
 
     def append(
         self,
@@ -114,7 +114,7 @@ class Node:
         )
 
     def beat(self, term: int, *, commit: int = 0, sender: int = 2) -> HeartbeatRequest:
-        """A heartbeat that tells what this node holds at ``commit``."""
+        """Build a heartbeat whose commit term matches this node's entry at ``commit``."""
         return HeartbeatRequest(
             sender=sender,
             to=self.state.config.node_id,
@@ -142,7 +142,7 @@ class Node:
 
 
 def sent(effects: Effects, kind: type[_M]) -> list[_M]:
-    """The messages of one kind among all that leaves, at once or once durable."""
+    """Return the messages of one type from ``send`` and ``send_after_persist``."""
     return [each for each in effects.send + effects.send_after_persist if isinstance(each, kind)]
 
 
@@ -155,7 +155,7 @@ def follower(
     voters: tuple[int, ...] = (1, 2, 3),
     **settings: object,
 ) -> Node:
-    """Node 1 with a log of these terms, as if just started; without pre-vote unless asked for."""
+    """Return node 1, just restarted with a log of these terms. PreVote and CheckQuorum default to off."""
     settings = {"pre_vote": False, "check_quorum": False, **settings}
     config = Config(node_id=1, voters=voters, **settings)  # type: ignore[arg-type]
     current = max([0, *terms]) if term is None else term
@@ -164,7 +164,7 @@ def follower(
 
 
 def leader(terms: Sequence[int] = (), **settings: object) -> Node:
-    """Node 1, just elected by node 2 in the next term; its own disk has written nothing of that term."""
+    """Return node 1, just elected in the next term. No entry of that term is durable yet."""
     node = follower(terms, **settings)  # type: ignore[arg-type]
     node.time_out()
     for voter in node.state.configuration.voters[1:]:
@@ -175,7 +175,7 @@ def leader(terms: Sequence[int] = (), **settings: object) -> Node:
 
 
 def cluster(*logs: Sequence[int], term: int) -> dict[int, Node]:
-    """Nodes 1, 2, ... with logs of these terms, all in one term, as if just started."""
+    """Return nodes 1, 2, ..., just restarted in ``term`` with logs of these terms."""
     voters = tuple(range(1, len(logs) + 1))
     return {
         node_id: Node(
@@ -190,7 +190,7 @@ def cluster(*logs: Sequence[int], term: int) -> dict[int, Node]:
 
 
 def settle(nodes: dict[int, Node], messages: Sequence[Message]) -> None:
-    """Deliver messages and all that follows from them; disks are instant. Who is not in ``nodes`` is down."""
+    """Deliver messages until none is left, with instant disks. Nodes not in ``nodes`` are down."""
     waiting = list(messages)
     while waiting:
         message = waiting.pop(0)
@@ -205,18 +205,18 @@ def settle(nodes: dict[int, Node], messages: Sequence[Message]) -> None:
 
 
 def leaders(nodes: dict[int, Node]) -> list[int]:
-    """Who leads."""
+    """Return the ids of the leaders."""
     return [node_id for node_id, node in nodes.items() if node.state.role == Role.LEADER]
 
 
 def refusal(sender: int, prev: int, *, hint: int, term: int = 2) -> AppendReply:
-    """An append refused behind entry ``prev``; ``hint`` is where, and of which term, to try again."""
+    """Build a rejection of prevLogIndex ``prev``. ``hint`` is both the hint's index and its term."""
     return AppendReply(
         sender=sender, to=1, term=term, success=False, prev_log_index=prev, hint_index=hint, hint_term=hint
     )
 
 
 def progress_of(node: Node) -> tuple[Progress, ...]:
-    """What a leader knows of its members."""
+    """Return the leader's progress of each member."""
     assert node.state.leadership is not None
     return node.state.leadership.progress

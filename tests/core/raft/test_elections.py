@@ -1,4 +1,4 @@
-"""Rules of elections one by one: what a vote owes the disk, timers, terms, promises (5.2; thesis 9.6)."""
+"""Election rules: vote persistence, timers, terms and lease guards (5.2; thesis 9.6)."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from tercet.core.raft.election import election_timeout
 from .nodes import Node, follower, leader, sent
 
 
-def test_a_vote_in_the_present_term_is_durable_before_it_is_given() -> None:
-    """The term came with another message; the vote alone is new."""
+def test_vote_in_the_current_term_is_persisted_before_it_is_sent() -> None:
+    """The term is already durable; only votedFor changes."""
     node = follower([1], term=3)
     effects = node.hear(node.ask(3, 1, 1))
     assert (effects.hard_state, effects.send) == (HardState(3, 3, 0), ())
     assert [reply.vote_granted for reply in sent(effects, VoteReply)] == [True]
-    assert node.hear(node.ask(3, 1, 1)).hard_state is None  # said again, not written again
+    assert node.hear(node.ask(3, 1, 1)).hard_state is None  # sent again, but not persisted again
 
 
-def test_a_leader_asks_itself_for_a_quorum_after_an_election_timeout_however_rarely_it_beats() -> None:
+def test_check_quorum_interval_is_independent_of_the_heartbeat_interval() -> None:
     node = leader(voters=(1, 2, 3), check_quorum=True, election_ticks=10, heartbeat_ticks=4)
     node.hear(node.held(2, 1))
     node.tick(10)
@@ -40,7 +40,7 @@ def test_a_leader_asks_itself_for_a_quorum_after_an_election_timeout_however_rar
     assert node.state.role == Role.FOLLOWER
 
 
-def test_whoever_steps_down_waits_a_whole_timeout_and_forgets_its_campaign() -> None:
+def test_stepping_down_resets_the_timer_and_the_vote_counts() -> None:
     node = leader([1], voters=(1, 2, 3))
     node.tick(5)
     node.hear(HeartbeatReply(sender=2, to=1, term=7))
@@ -50,8 +50,8 @@ def test_whoever_steps_down_waits_a_whole_timeout_and_forgets_its_campaign() -> 
     assert state.election_timeout == election_timeout(state.config, 7, state.campaigns)
 
 
-def test_a_candidate_that_cannot_win_does_not_keep_others_from_campaigning() -> None:
-    """Its newer term is taken over, and it is refused; the timer goes on."""
+def test_rejected_vote_request_does_not_reset_the_election_timer() -> None:
+    """The node adopts the candidate's higher term, but its timer keeps running."""
     node = follower([1, 2])
     node.tick(5)
     node.hear(node.ask(9, 1, 1))
@@ -59,8 +59,8 @@ def test_a_candidate_that_cannot_win_does_not_keep_others_from_campaigning() -> 
     assert node.effects.refusals[0].rule == "vote/log-not-up-to-date"
 
 
-def test_every_campaign_of_a_term_waits_another_time() -> None:
-    """5.2, "randomized election timeouts": with pre-votes the term stays, so the campaigns are counted."""
+def test_each_pre_vote_campaign_picks_a_new_timeout() -> None:
+    """5.2, "randomized election timeouts": PreVote keeps the term, so the campaign count varies the hash."""
     node = follower([1], pre_vote=True)
     timeouts = []
     for _ in range(20):
@@ -71,7 +71,7 @@ def test_every_campaign_of_a_term_waits_another_time() -> None:
     assert (node.state.current_term, len(set(timeouts)) > 5) == (1, True)
 
 
-def test_whoever_may_not_campaign_is_refused_once_a_timeout() -> None:
+def test_non_voter_reports_one_rejection_per_timeout() -> None:
     node = follower([1], voters=(2, 3))
     node.time_out()
     assert [refusal.rule for refusal in node.effects.refusals] == ["election/not-a-voter"]
@@ -79,15 +79,15 @@ def test_whoever_may_not_campaign_is_refused_once_a_timeout() -> None:
     assert node.do(Tick()).refusals == ()
 
 
-def test_a_refused_pre_vote_brings_its_newer_term() -> None:
+def test_rejected_pre_vote_with_a_higher_term_updates_the_term() -> None:
     node = follower([1], pre_vote=True)
     node.time_out()
     node.hear(VoteReply(sender=2, to=1, term=2, vote_granted=False, pre_vote=True, refusal="term/stale"))
     assert (node.state.role, node.state.current_term) == (Role.FOLLOWER, 2)
 
 
-def test_a_pre_vote_for_another_term_is_late() -> None:
-    """A granted pre-vote names the term that was asked for: the next one, and no other."""
+def test_pre_vote_for_another_term_is_ignored() -> None:
+    """A granted pre-vote must carry the requested term, which is currentTerm + 1."""
     node = follower([1], pre_vote=True)
     node.time_out()
     node.hear(VoteReply(sender=2, to=1, term=9, vote_granted=True, pre_vote=True))
@@ -98,11 +98,11 @@ def test_a_pre_vote_for_another_term_is_late() -> None:
 
 
 @pytest.mark.parametrize("lease", [True, False])
-def test_a_promise_to_a_leader_outlives_its_term(lease: bool) -> None:
-    """A newer term alone, heard from anybody, does not end a lease that the old leader counts on (6.4.1)."""
+def test_lease_guard_survives_a_term_change(lease: bool) -> None:
+    """A higher term alone does not cancel the promise on which the old leader's lease depends (6.4.1)."""
     config = Config(node_id=1, voters=(1, 2, 3), election_ticks=10, read_only_lease=lease)
     node = Node(restart(config, HardState(1)))
-    node.tick(10)  # after a start it keeps what it may have promised
+    node.tick(10)  # wait for the startup lease guard to expire
     node.hear(node.beat(1), AppendReply(sender=3, to=1, term=4, success=True))
     node.tick(9)
     effects = node.hear(node.ask(4, 0, 0))
@@ -113,8 +113,8 @@ def test_a_promise_to_a_leader_outlives_its_term(lease: bool) -> None:
         assert [reply.vote_granted for reply in sent(node.hear(node.ask(4, 0, 0)), VoteReply)] == [True]
 
 
-def test_who_refused_a_pre_vote_may_grant_the_vote() -> None:
-    """Each election counts anew, and waits a whole timeout of its own term."""
+def test_voter_that_rejected_the_pre_vote_may_grant_the_vote() -> None:
+    """The election starts with a new vote count and a full timeout."""
     node = follower([1], voters=(1, 2, 3, 4, 5), pre_vote=True)
     node.time_out()
     node.tick(3)
@@ -128,7 +128,7 @@ def test_who_refused_a_pre_vote_may_grant_the_vote() -> None:
     assert node.state.role == Role.LEADER
 
 
-def test_who_refused_a_campaign_may_help_the_next() -> None:
+def test_voter_that_rejected_one_campaign_may_support_the_next() -> None:
     node = follower([1], pre_vote=True)
     for _ in range(2):
         node.time_out()
@@ -140,8 +140,8 @@ def test_who_refused_a_campaign_may_help_the_next() -> None:
     assert node.state.role == Role.CANDIDATE
 
 
-def test_a_pre_vote_for_the_present_term_is_refused_when_the_vote_would_be() -> None:
-    """Who asks for term 3 is behind; in term 3 this node has voted already, or knows who leads."""
+def test_pre_vote_for_the_current_term_follows_voted_for() -> None:
+    """The requester is one term behind. In term 3, this node has already voted or knows the leader."""
     question = VoteRequest(sender=2, to=1, term=3, last_log_index=1, last_log_term=1, pre_vote=True)
     for node in (follower([1], term=3, voted_for=3), follower([1], term=3)):
         if not node.state.voted_for:
@@ -152,15 +152,17 @@ def test_a_pre_vote_for_the_present_term_is_refused_when_the_vote_would_be() -> 
     assert reply.vote_granted
 
 
-def test_nobody_votes_in_a_term_whose_leader_is_known() -> None:
+def test_vote_is_rejected_when_the_terms_leader_is_known() -> None:
     node = follower([1], term=3)
     node.hear(node.beat(3, sender=2))
     (reply,) = sent(node.hear(node.ask(3, 9, 3)), VoteReply)
     assert (reply.vote_granted, reply.refusal, node.state.voted_for) == (False, "vote/already-voted", 0)
 
 
-def test_a_promise_does_not_hold_up_whom_the_leader_has_chosen() -> None:
-    """A transfer's target says so; the leader has broken its own lease before (6.4.1; thesis 3.10)."""
+def test_forced_vote_request_bypasses_the_lease_guard() -> None:
+    """A transfer target sets ``forced``, and the leader has already revoked its lease (thesis 6.4.1,
+    3.10).
+    """
     config = Config(node_id=1, voters=(1, 2, 3), election_ticks=10, read_only_lease=True)
     for forced in (False, True):
         node = Node(restart(config, HardState(1)))
@@ -170,7 +172,7 @@ def test_a_promise_does_not_hold_up_whom_the_leader_has_chosen() -> None:
         assert reply.vote_granted is forced
 
 
-def test_every_voter_is_counted_once_and_nobody_else() -> None:
+def test_duplicate_and_unknown_voters_are_not_counted() -> None:
     node = follower([1], voters=(1, 2, 3, 4, 5))
     node.time_out()
     node.hear(node.vote(2, granted=False))

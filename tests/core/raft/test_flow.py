@@ -1,4 +1,4 @@
-"""What a leader sends to whom: batches, windows, probes; and what counts as heard (5.3; thesis 10.2)."""
+"""Leader flow control: batches, windows, probes and follower activity (5.3; thesis 10.2)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .nodes import Node, leader, progress_of, sent
 
 
 def pipelining(**settings: object) -> Node:
-    """Node 1 leads; entry 1 is committed, and 2 confirmed it, so appends to it are pipelined."""
+    """Return leader 1 with entry 1 committed and follower 2 in the REPLICATE state."""
     node = leader(voters=(1, 2, 3), **settings)
     node.write()
     node.hear(node.held(2, 1))
@@ -37,30 +37,30 @@ def uncommitted(node: Node) -> int:
 
 
 def to_2(effects: Effects) -> list[list[int]]:
-    """The entries of each append to node 2."""
+    """Return the entry indexes of each AppendEntries sent to node 2."""
     return [[entry.index for entry in each.entries] for each in sent(effects, AppendRequest) if each.to == 2]
 
 
-def test_many_entries_go_in_batches_of_so_many() -> None:
+def test_batches_respect_max_append_entries() -> None:
     node = pipelining(max_append_entries=2)
     assert to_2(node.do(Propose(tuple([b"a"] * 5)))) == [[2, 3], [4, 5], [6]]
     assert progress_of(node)[1].inflight == (3, 5, 6)
 
 
-def test_large_entries_go_in_batches_of_so_many_bytes() -> None:
+def test_batches_respect_max_append_bytes() -> None:
     node = pipelining(max_append_bytes=10)
     assert to_2(node.do(Propose((b"12345", b"12345", b"1", b"a" * 11, b"1")))) == [[2, 3], [4], [5], [6]]
 
 
-def test_a_full_window_waits_and_an_answer_opens_it() -> None:
+def test_full_window_blocks_until_an_acknowledgment() -> None:
     node = pipelining(max_inflight_appends=2)
     sizes = [to_2(node.do(Propose((b"a",)))) for _ in range(4)]
     assert sizes == [[[2]], [[3]], [], []]
     assert to_2(node.hear(node.held(2, 2))) == [[4, 5]]
 
 
-def test_a_window_of_bytes_is_full_at_its_bound() -> None:
-    """One append may go beyond it: below the bound there is room for whatever comes next."""
+def test_byte_window_is_full_at_its_limit() -> None:
+    """Below the limit, a request of any size may be sent."""
     node = pipelining(max_inflight_bytes=10)
     assert to_2(node.do(Propose((b"a" * 9,)))) == [[2]]
     assert to_2(node.do(Propose((b"a",)))) == [[3]]
@@ -70,7 +70,7 @@ def test_a_window_of_bytes_is_full_at_its_bound() -> None:
     assert progress_of(node)[1].inflight_bytes == (1,)
 
 
-def test_who_lacks_nothing_is_asked_by_an_empty_append_and_pipelined_again() -> None:
+def test_up_to_date_follower_is_probed_with_an_empty_append() -> None:
     node = pipelining()
     node.do(Unreachable(2))
     assert progress_of(node)[1].state == ProgressState.PROBE
@@ -81,7 +81,7 @@ def test_who_lacks_nothing_is_asked_by_an_empty_append_and_pipelined_again() -> 
     assert progress_of(node)[1].state == ProgressState.REPLICATE
 
 
-def test_whoever_is_probed_again_has_nothing_in_flight() -> None:
+def test_switching_to_probe_clears_the_inflight_window() -> None:
     node = pipelining(max_inflight_bytes=10)
     node.do(Propose((b"a" * 9,)), Propose((b"b",)))
     assert (progress_of(node)[1].inflight, progress_of(node)[1].inflight_bytes) == ((2, 3), (9, 1))
@@ -89,7 +89,7 @@ def test_whoever_is_probed_again_has_nothing_in_flight() -> None:
     assert (progress_of(node)[1].inflight, progress_of(node)[1].inflight_bytes) == ((), ())
 
 
-def test_a_refusal_of_what_was_confirmed_since_is_late() -> None:
+def test_rejection_at_or_below_match_index_is_stale() -> None:
     node = pipelining()
     node.do(Propose((b"a",)))
     before = progress_of(node)[1]
@@ -98,8 +98,8 @@ def test_a_refusal_of_what_was_confirmed_since_is_late() -> None:
     assert (node.effects.refusals[0].rule, progress_of(node)[1]) == ("append/stale-refusal", before)
 
 
-def test_what_is_uncommitted_are_proposals_of_the_own_term() -> None:
-    """Neither changes of members nor what an earlier leader left count, so they are not counted off."""
+def test_uncommitted_bytes_count_only_current_term_proposals() -> None:
+    """Configuration changes and entries from earlier terms are neither added nor subtracted."""
     node = leader([1, 1], voters=(1, 2, 3), max_uncommitted_bytes=10)
     node.do(Propose((b"12345",)))
     node.write()
@@ -113,24 +113,24 @@ def test_what_is_uncommitted_are_proposals_of_the_own_term() -> None:
     assert (node.state.commit_index, uncommitted(node)) == (6, 0)
 
 
-def test_a_window_is_no_smaller_for_what_an_earlier_leader_left() -> None:
+def test_acknowledging_old_term_entries_keeps_uncommitted_bytes() -> None:
     node = leader([1, 1], voters=(1, 2, 3), max_uncommitted_bytes=10)
     node.do(Propose((b"1234567",)))
     node.hear(node.held(2, 2))
     assert uncommitted(node) == 7
 
 
-def test_a_probe_is_repeated_only_after_another_beat() -> None:
+def test_probe_is_resent_only_after_another_heartbeat() -> None:
     node = leader(voters=(1, 2, 3))
     answer = HeartbeatReply(sender=2, to=1, term=1)
-    assert to_2(node.hear(answer)) == []  # the first entry was the probe, its answer may be on its way
+    assert to_2(node.hear(answer)) == []  # the response to the first probe may be in flight
     node.tick(1)
     assert to_2(node.hear(answer)) == [[1]]
     assert to_2(node.hear(answer)) == []
 
 
-def test_any_answer_counts_as_being_heard() -> None:
-    """A quorum check (thesis 6.2) asks who answered at all, late and out of date as it may be."""
+def test_any_response_marks_the_follower_active() -> None:
+    """CheckQuorum (thesis 6.2) counts every response, even a stale one."""
     refusal = AppendReply(sender=2, to=1, term=1, success=False, prev_log_index=1)
     for answer in (HeartbeatReply(sender=2, to=1, term=1), refusal, None):
         node = leader(voters=(1, 2, 3), check_quorum=True, election_ticks=10)
@@ -145,7 +145,7 @@ def test_any_answer_counts_as_being_heard() -> None:
         assert node.state.role == Role.FOLLOWER
 
 
-def test_a_heartbeat_names_a_round_only_when_a_read_waits() -> None:
+def test_heartbeat_carries_a_round_only_while_a_read_is_pending() -> None:
     node = pipelining()
     beats = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
     assert [beat.context for beat in beats] == [0, 0]
@@ -157,8 +157,8 @@ def test_a_heartbeat_names_a_round_only_when_a_read_waits() -> None:
     assert [beat.context for beat in beats] == [0, 0]
 
 
-def test_a_removal_commits_what_the_smaller_majority_holds() -> None:
-    """Entry 3 is held by two of four; when 4 goes, that is a majority (section 6)."""
+def test_removal_commits_entries_stored_by_the_smaller_quorum() -> None:
+    """Two of four voters have entry 3. After node 4 is removed, they are a majority (section 6)."""
     node = leader(voters=(1, 2, 3, 4))
     node.write()
     for member in (2, 3):

@@ -1,8 +1,8 @@
-"""The core as a rule-based machine: whatever happens to messages, disks and nodes, figure 3 holds.
+"""Stateful property test: the safety properties of figure 3 hold under message, disk and node faults.
 
-Rules are what may happen: a tick, a message that arrives, is lost, comes twice or late, a write that ends,
-a crash that loses what is not written, a restart, proposals, reads. Invariants are the paper's properties,
-checked by ``sim.checkers.invariants`` after every step of the core and once more here, from the outside.
+The rules are ticks, message delivery (with loss, duplication and reordering), write completion, crashes that
+lose unsynced writes, restarts, proposals and reads. ``sim.checkers.invariants`` checks the paper's properties
+after every step, and the invariants below check them again independently.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Peer:
 
 
 class RaftMachine(RuleBasedStateMachine):
-    """Three or five nodes, a bag of messages, and disks that write when a rule says so."""
+    """Three or five nodes, a pool of in-flight messages, and disks that write only when a rule runs."""
 
     @initialize(
         size=st.sampled_from((3, 3, 5)),
@@ -96,7 +96,7 @@ class RaftMachine(RuleBasedStateMachine):
 
     @rule(picks=st.lists(PICKS, min_size=1, max_size=8))
     def deliver(self, picks: list[int]) -> None:
-        """Messages arrive in any order."""
+        """Deliver messages in any order."""
         for pick in picks:
             if self.bag:
                 message = self.bag.pop(pick % len(self.bag))
@@ -115,7 +115,7 @@ class RaftMachine(RuleBasedStateMachine):
 
     @rule(pick=NODES)
     def write(self, pick: int) -> None:
-        """A write begins, and ends."""
+        """Start and complete one write."""
         self._write(self._peer(pick))
 
     @rule()
@@ -139,7 +139,7 @@ class RaftMachine(RuleBasedStateMachine):
 
     @rule()
     def settle(self) -> None:
-        """For a while everything arrives and every write ends."""
+        """Deliver all messages and complete all writes for several rounds."""
         for _ in range(12):
             for message in [self.bag.pop(0) for _ in range(len(self.bag))]:
                 self._step(self.peers[message.to - 1], Receive(message))

@@ -1,4 +1,4 @@
-"""Configuration arithmetic, exhaustively and against dumb twins written as the paper says it."""
+"""Configuration changes and quorums, checked exhaustively against naive models of the paper's definitions."""
 
 from __future__ import annotations
 
@@ -40,22 +40,22 @@ def subsets(ids: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
     return chain.from_iterable(combinations(ids, size) for size in range(len(ids) + 1))
 
 
-#: Every configuration of up to five voters, joint ones too (without learners).
+#: Every simple and joint configuration of up to five voters, without learners.
 EVERY = [configuration_of(voters, outgoing) for voters in subsets(IDS) for outgoing in subsets(IDS) if voters]
 
 
 def majorities(group: tuple[int, ...]) -> list[frozenset[int]]:
-    """Every set of voters that is more than half of the group."""
+    """Return every majority of the group."""
     return [frozenset(some) for some in subsets(group) if 2 * len(some) > len(group)]
 
 
 def naive_wins(configuration: Configuration, granted: frozenset[int]) -> bool:
-    """The paper's words: a majority of each group."""
+    """Apply the paper's definition: a majority of each group."""
     groups = [group for group in (configuration.voters, configuration.outgoing) if group]
     return all(any(majority <= granted for majority in majorities(group)) for group in groups)
 
 
-def test_votes_are_counted_right_in_every_configuration_and_every_way_to_vote() -> None:
+def test_vote_result_is_correct_for_every_configuration_and_ballot() -> None:
     checked = 0
     for configuration in EVERY:
         members = configuration.members
@@ -75,23 +75,25 @@ def test_votes_are_counted_right_in_every_configuration_and_every_way_to_vote() 
 
 
 def orders(size: int) -> Iterator[tuple[int, ...]]:
-    """Every way in which so many members can be ahead of, level with and behind each other, from 0 on."""
+    """Yield every ranking of ``size`` members, with ties, as indexes from 0."""
     for indexes in product(range(size), repeat=size):
         if set(indexes) == set(range(max(indexes) + 1)):
             yield indexes
 
 
 def ranks(indexes: tuple[int, ...]) -> list[tuple[int, int]]:
-    """Each index from the highest on, with the members at or beyond it: a bit for each."""
+    """Return each index, highest first, with a bitmask of the members that have reached it."""
     return [
         (index, sum(1 << place for place, other in enumerate(indexes) if other >= index))
         for index in sorted(set(indexes), reverse=True)
     ]
 
 
-def test_what_is_reached_is_right_in_every_configuration_and_every_order() -> None:
-    """An index is reached when those at or beyond it would win. Whatever only compares indexes sees nothing
-    of them but their order, so these are all there are; ``test_raft_quorum`` draws other numbers."""
+def test_quorum_index_is_correct_for_every_configuration_and_ranking() -> None:
+    """An index is reached if the members at or beyond it form a quorum.
+
+    Only the order of the indexes matters, so these cases are exhaustive. ``test_quorum`` uses random values.
+    """
     ahead = {size: [(indexes, ranks(indexes)) for indexes in orders(size)] for size in range(1, 6)}
     checked = 0
     for configuration in EVERY:
@@ -107,11 +109,11 @@ def test_what_is_reached_is_right_in_every_configuration_and_every_order() -> No
     assert checked == 164_552
 
 
-# --- the changer ----------------------------------------------------------------------------------------
+# --- configuration changes
 
 
 def naive_made(configuration: Configuration, changes: tuple[Change, ...]) -> tuple[set[int], set[int]]:
-    """Who votes and who learns after ``changes``, had there never been joint configurations."""
+    """Return the voters and learners after ``changes``, ignoring joint consensus."""
     voters, learners = set(configuration.voters), set(configuration.learners)
     for change in changes:
         voters.discard(change.node_id)
@@ -124,7 +126,7 @@ def naive_made(configuration: Configuration, changes: tuple[Change, ...]) -> tup
 
 
 def every_change(ids: tuple[int, ...] = IDS) -> Iterator[tuple[Change, ...]]:
-    """Every assignment of a kind of change, or none, to each of these ids, but for no change at all."""
+    """Yield every nonempty assignment of at most one change to each id."""
     for kinds in product((None, ADD, REMOVE, LEARN), repeat=len(ids)):
         changes = tuple(Change(kind, i) for i, kind in zip(ids, kinds, strict=True) if kind is not None)
         if changes:
@@ -132,15 +134,15 @@ def every_change(ids: tuple[int, ...] = IDS) -> Iterator[tuple[Change, ...]]:
 
 
 def every_simple(ids: tuple[int, ...]) -> Iterator[Configuration]:
-    """Every way to be voter, learner or neither, for each of these ids."""
+    """Yield every assignment of voter, learner or nonmember to these ids that has a voter."""
     for voters in subsets(ids):
         for learners in subsets(tuple(i for i in ids if i not in voters)):
             if voters:
                 yield configuration_of(voters, (), learners)
 
 
-#: Of five members, one configuration of each size. The others are the same under other names, and names do
-#: not matter: ``test_a_change_treats_all_ids_alike``.
+#: One configuration of each shape for five ids. The rest are symmetric: see
+#: ``test_changes_are_symmetric_in_node_ids``.
 OF_FIVE = [
     configuration_of(IDS[:voters], (), IDS[voters : voters + learners])
     for voters in range(1, 6)
@@ -152,7 +154,7 @@ OF_FIVE = [
     ("configurations", "ids"),
     [pytest.param([*every_simple(IDS[:4])], IDS[:4], id="four"), pytest.param(OF_FIVE, IDS, id="five")],
 )
-def test_every_change_of_every_configuration_ends_where_its_words_say(
+def test_every_change_of_every_configuration_matches_the_model(
     configurations: list[Configuration], ids: tuple[int, ...]
 ) -> None:
     for configuration in configurations:
@@ -174,7 +176,7 @@ def test_every_change_of_every_configuration_ends_where_its_words_say(
             assert after == configuration_of(voters, (), learners)
 
 
-SOME_IDS = st.integers(1, 6)  # few, so that a list of changes often names one of them twice
+SOME_IDS = st.integers(1, 6)  # few ids, so that a list of changes often repeats one
 CHANGES = st.lists(st.builds(Change, st.sampled_from(list(ChangeKind)), SOME_IDS), min_size=1, max_size=7)
 
 
@@ -190,7 +192,7 @@ def simple_configurations(draw: st.DrawFn) -> Configuration:
 @example(configuration_of((1, 2)), [Change(ADD, 4), Change(REMOVE, 4)], TransitionKind.IMPLICIT)
 @example(configuration_of((1,)), [Change(REMOVE, 1), Change(ADD, 1)], TransitionKind.AUTO)
 @example(configuration_of((1, 2)), [Change(LEARN, 2), Change(REMOVE, 2)], TransitionKind.EXPLICIT)
-def test_any_list_of_changes_ends_where_its_words_say_though_it_names_an_id_twice(
+def test_change_lists_with_repeated_ids_match_the_model(
     before: Configuration, changes: list[Change], transition: TransitionKind
 ) -> None:
     voters, learners = naive_made(before, tuple(changes))
@@ -212,10 +214,10 @@ def test_any_list_of_changes_ends_where_its_words_say_though_it_names_an_id_twic
 
 @settings(deadline=None)
 @given(simple_configurations(), CHANGES, st.sampled_from(TransitionKind), st.permutations(range(1, 7)))
-def test_a_change_treats_all_ids_alike(
+def test_changes_are_symmetric_in_node_ids(
     before: Configuration, changes: list[Change], transition: TransitionKind, names: list[int]
 ) -> None:
-    """Under other names the same change of the same configuration has the same end, under those names."""
+    """Renaming the nodes commutes with applying a change."""
 
     def renamed(configuration: Configuration) -> Configuration:
         voters, outgoing, learners, learners_next = (
@@ -241,8 +243,8 @@ def test_a_change_treats_all_ids_alike(
     assert changed(renamed(before), theirs) == after
 
 
-def test_neighbours_share_a_voter_in_any_two_majorities() -> None:
-    """The one property that all of section 6 is about: no two disjoint majorities decide."""
+def test_quorums_of_consecutive_configurations_intersect() -> None:
+    """The safety property of section 6: two disjoint quorums can never both decide."""
     seen = 0
     for old in subsets(IDS):
         if not old:
@@ -272,12 +274,12 @@ def test_a_demoted_voter_stays_a_voter_until_the_joint_configuration_is_left() -
     assert left(joint) == configuration_of((1, 2, 4), (), (3,))
 
 
-def test_who_is_demoted_and_promoted_again_in_one_change_is_no_learner() -> None:
+def test_demote_then_promote_in_one_change_leaves_a_voter() -> None:
     joint = entered(configuration_of((1, 2)), (Change(LEARN, 2), Change(ADD, 2)), auto_leave=False)
     assert (joint.voters, joint.learners_next) == ((1, 2), ())
 
 
-def test_a_change_of_learners_alone_is_simple_however_many() -> None:
+def test_change_of_only_learners_is_always_simple() -> None:
     after = changed(configuration_of((1,)), ConfChange(tuple(Change(LEARN, i) for i in range(2, 9))))
     assert after == configuration_of((1,), (), range(2, 9))
 
@@ -285,7 +287,7 @@ def test_a_change_of_learners_alone_is_simple_however_many() -> None:
 @pytest.mark.parametrize(
     ("transition", "auto_leave"), [(TransitionKind.IMPLICIT, True), (TransitionKind.EXPLICIT, False)]
 )
-def test_the_proposer_may_ask_for_the_joint_way(transition: TransitionKind, auto_leave: bool) -> None:
+def test_proposer_can_request_joint_consensus(transition: TransitionKind, auto_leave: bool) -> None:
     after = changed(configuration_of((1, 2)), ConfChange((Change(ADD, 3),), transition))
     assert after == configuration_of((1, 2, 3), (1, 2), auto_leave=auto_leave)
 
@@ -322,7 +324,7 @@ def test_an_impossible_change_names_its_rule(
     assert rule in RULES
 
 
-def test_data_that_is_no_change_is_told() -> None:
+def test_malformed_change_data_is_rejected() -> None:
     with pytest.raises(ImpossibleChange, match="conf/malformed"):
         decoded(b"\xc1")
     change = ConfChange((Change(ADD, 7),), TransitionKind.EXPLICIT, b"context")
@@ -348,7 +350,7 @@ def configurations(draw: st.DrawFn) -> Configuration:
 
 @settings(deadline=None)
 @given(configurations(), st.integers(1, 99), st.integers(1, 9))
-def test_a_snapshot_carries_its_configuration_whole(
+def test_snapshot_meta_round_trips_the_configuration(
     configuration: Configuration, index: int, term: int
 ) -> None:
     meta = meta_of(configuration, index, term)
@@ -358,14 +360,14 @@ def test_a_snapshot_carries_its_configuration_whole(
 
 @settings(deadline=None)
 @given(configurations())
-def test_nobody_is_voter_and_learner_at_once(configuration: Configuration) -> None:
+def test_voters_and_learners_are_disjoint(configuration: Configuration) -> None:
     voting = set(configuration.voters) | set(configuration.outgoing)
     assert not voting & set(configuration.learners)
     assert set(configuration.learners_next) <= set(configuration.outgoing) - set(configuration.voters)
     assert set(configuration.members) == voting | set(configuration.learners)
 
 
-def test_simple_changes_tell_how_many_voters_they_change() -> None:
+def test_voters_changed_counts_additions_and_removals() -> None:
     before = configuration_of((1, 2, 3), (), (4,))
     after = simply_changed(before, (Change(ADD, 4), Change(LEARN, 3), Change(LEARN, 9)))
     assert after == configuration_of((1, 2, 4), (), (3, 9))

@@ -1,13 +1,15 @@
-"""The claims of the Raft paper, one by one: Ongaro and Ousterhout, In Search of an Understandable Consensus
-Algorithm (extended version), 2014. Each test names the section it is about.
-Here elections; ``test_raft_paper_5_logs.py`` and ``test_raft_paper_6_to_8.py`` have the rest.
+"""One test per claim of the Raft paper: elections. Each test cites its section.
 
-Where a claim is kept in another way, its test says how. Two are not kept, as in etcd. Section 6: a server
-uses the newest configuration in its log; here a change counts when it is applied, so that it never has to
-be taken back (the tests named ``test_here_...``). Section 8: clients give every command a serial number,
-and the state machine executes none twice. Nothing here knows a client beyond its connection: who lost an
-answer is told that the outcome is not known, and may ask again with a comparison (etcd's transactions),
-which happens once at most.
+Source: Ongaro and Ousterhout, In Search of an Understandable Consensus Algorithm (extended version), 2014.
+``test_paper_5_logs.py`` and ``test_paper_6_to_8.py`` cover the rest.
+
+If a claim is implemented differently, its test says how. Like etcd, this implementation deviates from two:
+
+- Section 6: a server uses the newest configuration in its log. Here a change takes effect when it is applied,
+  so it is never rolled back (the tests named ``test_deviation_...``).
+- Section 8: clients number their commands, and the state machine deduplicates them. There are no client
+  sessions here. A client that loses a response gets an unknown outcome, and can retry with a conditional
+  transaction, which takes effect at most once.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from .nodes import (
 
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
-def test_whoever_hears_a_newer_term_adopts_it_and_follows(role: Role) -> None:
+def test_higher_term_makes_any_role_a_follower(role: Role) -> None:
     """5.1: "If one server's current term is smaller than the other's, then it updates its current term to the
     larger value. If a candidate or leader discovers that its term is out of date, it immediately reverts to
     follower state."
@@ -65,7 +67,7 @@ def test_a_request_with_a_stale_term_is_rejected() -> None:
     assert (vote.vote_granted, vote.term) == (False, 5)
 
 
-def test_terms_only_grow() -> None:
+def test_current_term_never_decreases() -> None:
     """5.1: "which increases monotonically over time"."""
     node = follower(term=5)
     for message in (node.beat(3), node.append(4, 0, 0), node.ask(2, 9, 2)):
@@ -81,7 +83,7 @@ def test_a_server_starts_as_a_follower() -> None:
     assert follower([1, 1, 2]).state.role == Role.FOLLOWER
 
 
-def test_a_follower_stays_one_as_long_as_it_hears_a_leader() -> None:
+def test_follower_does_not_campaign_while_it_receives_heartbeats() -> None:
     """5.2: "A server remains in follower state as long as it receives valid RPCs from a leader"."""
     node = follower(term=1)
     for _ in range(50):
@@ -97,7 +99,7 @@ def test_a_leader_sends_heartbeats_to_all() -> None:
     assert [beat.to for beat in beats] == [2, 3] * 3
 
 
-def test_a_follower_that_hears_nothing_stands_for_election() -> None:
+def test_follower_campaigns_after_the_election_timeout() -> None:
     """5.2: "it assumes there is no viable leader and begins an election ... increments its current term and
     transitions to candidate state. It then votes for itself and issues RequestVote RPCs in parallel"."""
     node = follower([1, 2], term=3)
@@ -109,7 +111,7 @@ def test_a_follower_that_hears_nothing_stands_for_election() -> None:
 
 
 @pytest.mark.parametrize("granted", [True, False])
-def test_a_vote_that_is_given_restarts_the_timer_and_one_that_is_refused_does_not(granted: bool) -> None:
+def test_only_a_granted_vote_resets_the_election_timer(granted: bool) -> None:
     """Figure 2, followers: "If election timeout elapses without receiving AppendEntries RPC from current
     leader or granting vote to candidate: convert to candidate"."""
     node = follower([1, 1])
@@ -135,7 +137,7 @@ def test_a_candidate_wins_with_a_majority(size: int) -> None:
     assert node.state.role == Role.LEADER
 
 
-def test_a_new_leader_sends_to_all_at_once() -> None:
+def test_new_leader_immediately_sends_append_entries_to_all() -> None:
     """5.2: "Once a candidate wins an election, it becomes leader. It then sends heartbeat messages to all of
     the other servers to establish its authority and prevent new elections"; here they carry its first entry.
     """
@@ -181,8 +183,8 @@ def test_a_server_votes_once_in_a_term_first_come_first_served() -> None:
     assert again.vote_granted
 
 
-def test_a_vote_outlives_a_crash() -> None:
-    """5.2 and figure 2: votedFor is persistent, and the RPC is answered only after it is."""
+def test_vote_survives_a_crash() -> None:
+    """5.2 and figure 2: votedFor is persisted before the server responds to the RPC."""
     node = follower()
     effects = node.hear(node.ask(1, 0, 0, sender=2))
     assert effects.hard_state == HardState(1, 2, 0)
@@ -193,7 +195,7 @@ def test_a_vote_outlives_a_crash() -> None:
     assert not reply.vote_granted
 
 
-def test_a_candidate_yields_to_the_leader_of_its_term() -> None:
+def test_candidate_steps_down_for_a_leader_of_its_term() -> None:
     """5.2: "If the leader's term ... is at least as large as the candidate's current term, then the candidate
     recognizes the leader as legitimate and returns to follower state."""
     node = follower()
@@ -243,7 +245,7 @@ def test_timeouts_are_spread_over_an_interval() -> None:
     assert drawn == set(range(10, 20))
 
 
-def test_a_timeout_is_drawn_anew_for_each_election() -> None:
+def test_each_election_picks_a_new_timeout() -> None:
     """5.2: "Each candidate restarts its randomized election timeout at the start of an election"."""
     node = follower()
     drawn = []
@@ -257,7 +259,7 @@ def test_a_timeout_is_drawn_anew_for_each_election() -> None:
 # --- 5.5 Follower and candidate crashes --------------------------------------------------------------------
 
 
-def test_a_follower_that_was_down_gets_what_it_missed() -> None:
+def test_restarted_follower_catches_up() -> None:
     """5.5: "If a follower or candidate crashes, then future RequestVote and AppendEntries RPCs sent to it
     will fail. Raft handles these failures by retrying indefinitely; if the crashed server restarts, then the
     RPC will complete successfully"."""
@@ -275,8 +277,8 @@ def test_a_follower_that_was_down_gets_what_it_missed() -> None:
     assert nodes[3].state.commit_index == 22
 
 
-def test_a_candidate_asks_for_votes_until_the_others_are_back() -> None:
-    """5.5, as above, of RequestVote; each try is a new term (5.2)."""
+def test_candidate_retries_until_a_quorum_is_available() -> None:
+    """5.5, as above, for RequestVote. Each retry uses a new term (5.2)."""
     nodes = cluster([1], [1], [1], term=1)
     crashed = nodes.pop(2), nodes.pop(3)
     for _ in range(5):
@@ -288,7 +290,7 @@ def test_a_candidate_asks_for_votes_until_the_others_are_back() -> None:
     assert leaders(nodes) == [1]
 
 
-def test_a_voter_that_crashed_before_it_answered_grants_its_vote_again() -> None:
+def test_request_vote_is_idempotent_across_a_crash() -> None:
     """5.5: "If a server crashes after completing an RPC but before responding, then it will receive the same
     RPC again after it restarts. Raft RPCs are idempotent, so this causes no harm"."""
     node = follower()
@@ -302,7 +304,7 @@ def test_a_voter_that_crashed_before_it_answered_grants_its_vote_again() -> None
     assert effects.hard_state is None
 
 
-def test_an_append_may_arrive_twice() -> None:
+def test_append_entries_is_idempotent() -> None:
     """5.5: "Raft RPCs are idempotent ... if a follower receives an AppendEntries request that includes log
     entries already present in its log, it ignores those entries"."""
     node = follower()
@@ -318,15 +320,18 @@ def test_an_append_may_arrive_twice() -> None:
 
 
 @pytest.mark.parametrize(("heartbeat_ticks", "election_ticks"), [(10, 10), (11, 10), (1, 1), (0, 10)])
-def test_heartbeats_must_come_more_often_than_timeouts(heartbeat_ticks: int, election_ticks: int) -> None:
-    """5.6: "broadcastTime << electionTimeout"; other settings are refused."""
+def test_heartbeat_interval_must_be_below_the_election_timeout(
+    heartbeat_ticks: int, election_ticks: int
+) -> None:
+    """5.6: "broadcastTime << electionTimeout". Other settings are rejected."""
     with pytest.raises(ValueError, match="need 1 <= heartbeat_ticks < election_ticks"):
         follower(heartbeat_ticks=heartbeat_ticks, election_ticks=election_ticks)
 
 
-def test_whoever_hears_every_heartbeat_never_stands_for_election() -> None:
+def test_heartbeats_arrive_before_the_shortest_election_timeout() -> None:
     """5.6: "so that leaders can reliably send the heartbeat messages required to keep followers from starting
-    elections", at the narrowest setting, too: a tick before the shortest timeout."""
+    elections". This also holds at the tightest setting, one tick below the shortest timeout.
+    """
     node = leader(heartbeat_ticks=9)
     assert [tick for tick in range(1, 30) if node.tick(1)] == [9, 18, 27]
     timeouts = [follower(term=term, heartbeat_ticks=9).state.election_timeout for term in range(1000)]

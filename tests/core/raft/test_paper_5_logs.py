@@ -1,4 +1,4 @@
-"""The Raft paper's claims about logs and their safety (5.3, 5.4); see ``test_raft_paper_5_elections.py``."""
+"""The Raft paper's claims about replication and safety (5.3, 5.4); see ``test_paper_5_elections.py``."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_leader_appends_and_sends_in_parallel() -> None:
     assert all(each.entries == effects.entries for each in appends)
 
 
-def test_a_new_leader_supposes_that_all_logs_are_as_its_own_and_knows_nothing() -> None:
+def test_new_leader_initializes_next_index_and_match_index() -> None:
     """5.3: "When a leader first comes to power, it initializes all nextIndex values to the index just after
     the last one in its log"; figure 2: matchIndex is "initialized to 0"."""
     node = leader([1, 1, 2])
@@ -54,7 +54,7 @@ def test_a_new_leader_supposes_that_all_logs_are_as_its_own_and_knows_nothing() 
     assert [(each.prev_log_index, each.prev_log_term) for each in appends] == [(3, 2), (3, 2)]
 
 
-def test_one_slow_follower_delays_nothing() -> None:
+def test_one_slow_follower_does_not_delay_commits() -> None:
     """5.3: "a new entry can be replicated with a single round of RPCs to a majority of the cluster; and a
     single slow follower will not impact performance"."""
     node = leader([1])
@@ -74,7 +74,7 @@ def test_a_leader_retries_until_all_followers_store_all_entries() -> None:
     log entries"."""
     node = leader([1])
     node.hear(node.held(2, 2), node.held(3, 1))
-    for _ in range(5):  # whatever is sent to node 3 is lost, but for heartbeats
+    for _ in range(5):  # all messages to node 3 except heartbeats are lost
         asked = [each for each in node.tick(3) if type(each) is AppendRequest and each.to == 3]
         effects = node.hear(HeartbeatReply(sender=3, to=1, term=2))
         asked += sent(effects, AppendRequest)
@@ -85,7 +85,7 @@ def test_a_leader_retries_until_all_followers_store_all_entries() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
-def test_an_entry_is_committed_once_a_majority_holds_it(size: int) -> None:
+def test_entry_is_committed_once_a_majority_stores_it(size: int) -> None:
     """5.3: "A log entry is committed once the leader that created the entry has replicated it on a majority
     of the servers"."""
     node = leader(voters=tuple(range(1, size + 1)))
@@ -97,7 +97,7 @@ def test_an_entry_is_committed_once_a_majority_holds_it(size: int) -> None:
     assert node.state.commit_index == 1
 
 
-def test_committing_commits_all_entries_before() -> None:
+def test_commit_includes_all_preceding_entries() -> None:
     """5.3: "This also commits all preceding entries in the leader's log, including entries created by
     previous leaders."""
     node = leader([1, 1, 2])
@@ -107,7 +107,7 @@ def test_committing_commits_all_entries_before() -> None:
     assert [entry.index for entry in node.write().committed] == [4]
 
 
-def test_followers_learn_what_is_committed() -> None:
+def test_followers_learn_the_commit_index() -> None:
     """5.3: "The leader keeps track of the highest index it knows to be committed, and it includes that
     index in future AppendEntries RPCs (including heartbeats)"."""
     node = leader()
@@ -136,7 +136,7 @@ def test_a_follower_applies_in_log_order_and_never_twice() -> None:
 @pytest.mark.parametrize(
     ("prev", "prev_term", "accepted"), [(2, 2, True), (2, 1, False), (3, 2, False), (0, 0, True)]
 )
-def test_the_consistency_check(prev: int, prev_term: int, accepted: bool) -> None:
+def test_append_entries_consistency_check(prev: int, prev_term: int, accepted: bool) -> None:
     """5.3: "If the follower does not find an entry in its log with the same index and term, then it refuses
     the new entries."""
     node = follower([1, 2], term=2)
@@ -158,7 +158,7 @@ FOLLOWERS = {
 
 
 @pytest.mark.parametrize("terms", FOLLOWERS.values(), ids=FOLLOWERS.keys())
-def test_figure_7_every_follower_comes_to_agree(terms: list[int]) -> None:
+def test_figure_7_every_follower_converges(terms: list[int]) -> None:
     """5.3 and figure 7: "the leader handles inconsistencies by forcing the followers' logs to duplicate its
     own", without ever overwriting an entry of its own."""
     front = leader(FIGURE_7, term=7)
@@ -171,7 +171,7 @@ def test_figure_7_every_follower_comes_to_agree(terms: list[int]) -> None:
         trips += 1
         assert trips < 8
         replies: list[AppendReply] = []
-        for request in waiting:  # both nodes are number 1; each takes the other for number 2
+        for request in waiting:  # both nodes have id 1 and see the other as node 2
             effects = other.hear(replace(request, sender=2, to=1))
             replies += [replace(reply, sender=2, to=1) for reply in sent(effects, AppendReply)]
         waiting = []
@@ -180,7 +180,7 @@ def test_figure_7_every_follower_comes_to_agree(terms: list[int]) -> None:
     assert front.terms == whole
 
 
-def test_a_refusal_skips_whole_terms() -> None:
+def test_rejection_hint_skips_whole_terms() -> None:
     """5.3: "With this information, the leader can decrement nextIndex to bypass all of the conflicting
     entries in that term; one AppendEntries RPC will be required for each term with conflicting entries"."""
     node = follower([1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3])
@@ -189,7 +189,7 @@ def test_a_refusal_skips_whole_terms() -> None:
     assert (reply.hint_index, reply.hint_term) == (3, 1)
 
 
-def test_only_a_conflict_cuts_the_log() -> None:
+def test_only_a_conflict_truncates_the_log() -> None:
     """5.3 and figure 2: "If an existing entry conflicts with a new one (same index but different terms),
     delete the existing entry and all that follow it"; else nothing is deleted."""
     node = follower([1, 1, 1, 1], term=1)
@@ -199,7 +199,7 @@ def test_only_a_conflict_cuts_the_log() -> None:
     assert node.terms == [1, 2]
 
 
-def test_a_follower_commits_only_what_the_append_proves() -> None:
+def test_follower_commit_index_is_capped_at_the_last_new_entry() -> None:
     """Figure 2: "commitIndex = min(leaderCommit, index of last new entry)"."""
     node = follower([1, 1, 1], term=1)
     node.hear(node.append(2, 0, 0, [1], commit=3))
@@ -220,9 +220,7 @@ def test_a_follower_commits_only_what_the_append_proves() -> None:
         ([], 0, 0, True),
     ],
 )
-def test_votes_go_to_logs_that_are_up_to_date(
-    mine: list[int], last: int, last_term: int, granted: bool
-) -> None:
+def test_vote_requires_an_up_to_date_log(mine: list[int], last: int, last_term: int, granted: bool) -> None:
     """5.4.1: "If the logs have last entries with different terms, then the log with the later term is more
     up-to-date. If the logs end with the same term, then whichever log is longer is more up-to-date."""
     node = follower(mine, term=2)
@@ -231,7 +229,7 @@ def test_votes_go_to_logs_that_are_up_to_date(
     assert reply.vote_granted is granted
 
 
-def test_a_request_for_votes_tells_how_the_log_ends() -> None:
+def test_request_vote_carries_last_log_index_and_term() -> None:
     """5.4.1: "the RPC includes information about the candidate's log"; figure 2: index and term of the
     candidate's last log entry."""
     requests = [each for each in follower([1, 2, 2], term=4).time_out() if type(each) is VoteRequest]
@@ -260,18 +258,18 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     assert node.state.commit_index == 3
 
 
-def test_no_leader_replaces_what_is_committed() -> None:
-    """5.4, figure 3 (state machine safety): were it asked to, the node would rather stop."""
+def test_replacing_a_committed_entry_raises_corruption() -> None:
+    """5.4, figure 3 (State Machine Safety): the node stops instead of replacing the entry."""
     node = follower([1, 1], commit=2)
     node.write()
     with pytest.raises(Corruption, match="replace entry 2"):
         node.hear(node.append(5, 1, 1, [5]))
 
 
-def test_two_leaders_of_one_term_are_impossible() -> None:
-    """5.2, figure 3 (election safety): a leader that hears another of its term stops."""
+def test_second_leader_in_the_same_term_raises_corruption() -> None:
+    """5.2, figure 3 (Election Safety): a leader stops if it receives a message from another in its term."""
     node = leader()
-    with pytest.raises(Corruption, match="leads term"):
+    with pytest.raises(Corruption, match="both leader of term"):
         node.hear(node.beat(node.state.current_term))
 
 

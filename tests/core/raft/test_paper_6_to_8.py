@@ -1,4 +1,4 @@
-"""The Raft paper's claims about members, snapshots, clients; see ``test_raft_paper_5_elections.py``."""
+"""The Raft paper's claims about membership, snapshots and clients; see ``test_paper_5_elections.py``."""
 
 from __future__ import annotations
 
@@ -103,10 +103,11 @@ def test_c_new_follows_once_c_old_new_is_committed() -> None:
     assert node.state.configuration == configuration_of((1, 2, 4))
 
 
-def test_here_a_change_takes_effect_when_it_is_applied() -> None:
+def test_deviation_change_takes_effect_when_applied() -> None:
     """6: "Once a given server adds the new configuration entry to its log, it uses that configuration for all
     future decisions (a server always uses the latest configuration in its log, regardless of whether the
-    entry is committed)". Not so here, for a leader and for a follower alike."""
+    entry is committed)". This implementation deviates, on both leaders and followers.
+    """
     front = leader()
     front.write()
     front.hear(front.held(2, 1))
@@ -128,10 +129,11 @@ def test_here_a_change_takes_effect_when_it_is_applied() -> None:
         assert node.state.configuration.voters == (1, 2, 3, 4)
 
 
-def test_here_a_leader_that_is_removed_counts_itself_until_that_is_applied() -> None:
+def test_deviation_removed_leader_counts_itself_until_applied() -> None:
     """6: "there will be a period of time (while it is committing C_new) when the leader is managing a cluster
-    that does not include itself; it replicates log entries but does not count itself in majorities". Not so
-    here: the old configuration is in force until then, and nodes 1 and 2 are a majority of it."""
+    that does not include itself; it replicates log entries but does not count itself in majorities". Here the
+    old configuration stays active until then, and nodes 1 and 2 are a majority of it.
+    """
     node = leader()
     node.write()
     node.hear(node.held(2, 1))
@@ -145,7 +147,7 @@ def test_here_a_leader_that_is_removed_counts_itself_until_that_is_applied() -> 
     assert (node.state.configuration.voters, node.state.role) == ((2, 3), Role.FOLLOWER)
 
 
-def test_a_removed_leader_steps_down_once_it_has_committed_that() -> None:
+def test_removed_leader_steps_down_after_committing_its_removal() -> None:
     """6: "the leader steps down (returns to follower state) once it has committed the C_new log entry"."""
     node = leader()
     node.write()
@@ -160,7 +162,7 @@ def test_a_removed_leader_steps_down_once_it_has_committed_that() -> None:
     assert node.time_out() == []
 
 
-def test_servers_disregard_requests_for_votes_while_a_leader_is_there() -> None:
+def test_request_vote_is_ignored_while_a_leader_is_alive() -> None:
     """6: "if a server receives a RequestVote RPC within the minimum election timeout of hearing from a
     current leader, it does not update its term or grant its vote"."""
     node = follower(term=1, check_quorum=True)
@@ -193,7 +195,7 @@ def test_new_servers_begin_as_non_voting_members() -> None:
 
 
 def _changed(node: Node, change: ConfChange) -> Node:
-    """The leader, once it has committed and applied ``change``."""
+    """Propose, commit and apply ``change`` on the leader, and return the leader."""
     node.write()
     node.hear(node.held(2, node.state.log.last_index))
     node.apply()
@@ -208,7 +210,7 @@ def _changed(node: Node, change: ConfChange) -> Node:
 # --- 7 Log compaction --------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_takes_the_place_of_the_entries_it_covers() -> None:
+def test_snapshot_replaces_the_entries_it_covers() -> None:
     """7: "Once a server completes writing a snapshot, it may delete all log entries up through the last
     included index"; index, term and configuration of the last entry are kept."""
     node = follower([1, 1, 2, 2], commit=3)
@@ -238,7 +240,7 @@ def test_a_leader_sends_a_snapshot_when_it_has_discarded_the_next_entry() -> Non
     assert sent(node.do(Propose((b"x",))), AppendRequest)[0].to == 2
 
 
-def test_a_snapshot_of_a_stale_term_is_refused() -> None:
+def test_snapshot_with_a_stale_term_is_rejected() -> None:
     """7, figure 13, step 1: "Reply immediately if term < currentTerm"."""
     node = follower([1, 1], term=5)
     before = node.state
@@ -263,7 +265,7 @@ def test_a_follower_discards_its_log_for_a_snapshot() -> None:
     assert (node.state.commit_index, node.state.applied_index) == (5, 5)
 
 
-def test_a_follower_keeps_what_follows_a_snapshot_of_its_own_log() -> None:
+def test_follower_retains_entries_after_a_snapshot_of_its_own_prefix() -> None:
     """7: "If instead the follower receives a snapshot that describes a prefix of its log ... then log entries
     covered by the snapshot are deleted but entries following the snapshot are still valid and must be
     retained"; here they may all stay, and count as committed."""
@@ -279,9 +281,10 @@ def test_a_follower_keeps_what_follows_a_snapshot_of_its_own_log() -> None:
 # --- 8 Client interaction ----------------------------------------------------------------------------------
 
 
-def test_clients_requests_find_the_leader() -> None:
+def test_follower_forwards_proposals_to_the_leader() -> None:
     """8: "If the client's first choice is not the leader, that server will reject the client's request and
-    supply information about the most recent leader"; here it hands it on itself."""
+    supply information about the most recent leader". Here the server forwards the request instead.
+    """
     node = follower()
     node.hear(node.beat(1))
     (request,) = sent(node.do(Propose((b"x",))), ProposeRequest)
@@ -319,8 +322,8 @@ def test_a_read_is_confirmed_by_a_majority() -> None:
     assert [(read.context, read.read_index) for read in effects.reads] == [(7, 2)]
 
 
-def test_a_read_is_confirmed_when_who_has_not_answered_is_removed() -> None:
-    """6: "a server always uses the latest configuration in its log", for reads, too: two of two have it."""
+def test_removing_an_unresponsive_voter_confirms_a_pending_read() -> None:
+    """6: "a server always uses the latest configuration in its log". This applies to read quorums too."""
     node = leader([1], voters=(1, 2, 3, 4))
     node.write()
     for member in (2, 3):
@@ -335,15 +338,15 @@ def test_a_read_is_confirmed_when_who_has_not_answered_is_removed() -> None:
     assert [read.context for read in node.apply().reads] == [7]
 
 
-def test_a_follower_asks_the_leader_where_to_read() -> None:
-    """8, thesis 6.4: a read elsewhere asks the leader for its read index first."""
+def test_follower_requests_a_read_index_from_the_leader() -> None:
+    """8, thesis 6.4: a follower gets a read index from the leader before it serves a read."""
     node = follower()
     node.hear(node.beat(1))
     (request,) = sent(node.do(ReadIndex(7)), ReadIndexRequest)
     assert (request.to, request.context) == (2, 7)
 
 
-def test_entries_are_named_by_index_and_term() -> None:
+def test_index_and_term_identify_an_entry() -> None:
     """5.3: "if two entries in different logs have the same index and term, then they store the same command":
     a leader creates at most one entry at an index in its term."""
     node = leader()

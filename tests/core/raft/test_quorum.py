@@ -1,4 +1,4 @@
-"""Quorum arithmetic against dumb twins that count as the paper says it."""
+"""Quorum calculations, checked against naive models of the paper's definitions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ IDS = st.sets(st.integers(1, 9), min_size=1, max_size=7)
 
 
 def naive_quorum_value(values: list[int]) -> int:
-    """The greatest value v for which a majority has reached at least v."""
+    """Return the greatest value v that a majority has reached."""
     return max(v for v in [0, *values] if 2 * sum(other >= v for other in values) > len(values))
 
 
@@ -23,11 +23,11 @@ def naive_won(group: tuple[int, ...], granted: set[int]) -> bool:
 
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=9))
-def test_a_quorum_value_is_what_a_majority_has_reached(values: list[int]) -> None:
+def test_quorum_value_matches_the_naive_model(values: list[int]) -> None:
     assert quorum_value(values) == naive_quorum_value(values)
 
 
-def test_nobody_has_reached_anything() -> None:
+def test_quorum_value_of_no_members_is_zero() -> None:
     assert quorum_value([]) == 0
 
 
@@ -79,25 +79,25 @@ def test_learners_do_not_count(voters: set[int], data: st.DataObject) -> None:
         ([(1,), (-2,)], False, r"distinct ids > 0 in outgoing, got \(-2,\)"),
         ([(1,), (), (4, 4)], False, r"distinct ids > 0 in learners, got \(4, 4\)"),
         ([(1,), (2, 3), (), (3, 3)], False, r"distinct ids > 0 in learners_next, got \(3, 3\)"),
-        ([(1,), (), (1,)], False, r"learners apart from voters, got \(1,\) and \(1,\)"),
-        ([(1,), (2,), (2,)], False, r"learners apart from voters, got \(2,\) and \(1,\)"),
+        ([(1,), (), (1,)], False, r"disjoint learners and voters, got \(1,\) and \(1,\)"),
+        ([(1,), (2,), (2,)], False, r"disjoint learners and voters, got \(2,\) and \(1,\)"),
         ([(1,), (), (), (2,)], False, r"learners_next among outgoing only, got \(2,\) and \(\)"),
         ([(1,), (2,), (), (3,)], False, r"learners_next among outgoing only, got \(3,\) and \(2,\)"),
         ([(1, 2), (2, 3), (), (2,)], False, r"learners_next among outgoing only, got \(2,\) and \(2, 3\)"),
-        ([(1, 2)], True, r"a joint configuration to leave by itself, got voters \(1, 2\) alone"),
+        ([(1, 2)], True, r"a joint configuration for auto_leave, got only voters \(1, 2\)"),
     ],
 )
-def test_a_configuration_that_contradicts_itself_is_refused(
+def test_inconsistent_configuration_is_rejected(
     groups: list[tuple[int, ...]], auto_leave: bool, what: str
 ) -> None:
     with pytest.raises(ValueError, match=f"^need {what}$"):
         configuration_of(*groups, auto_leave=auto_leave)
 
 
-def test_a_joint_configuration_may_say_how_it_is_left() -> None:
+def test_joint_configuration_accepts_learners_next_and_auto_leave() -> None:
     joint = configuration_of((1, 2), (2, 3), (7,), (3,), auto_leave=True)
     assert joint == Configuration((1, 2), (2, 3), (7,), (1, 2, 3, 7), (3,), True)
 
 
-def test_members_are_everybody_in_order() -> None:
+def test_members_lists_all_ids_sorted() -> None:
     assert configuration_of((3, 1), (2, 1), (7,)) == Configuration((1, 3), (1, 2), (7,), (1, 2, 3, 7))

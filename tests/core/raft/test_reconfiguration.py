@@ -1,7 +1,7 @@
-"""Clusters that grow, shrink, compact, hand over and crash at random; whatever happens, nobody disagrees.
+"""Randomized safety test with membership changes, compaction, leadership transfers and crashes.
 
-Unlike the explored world this one has no schedule to shrink: it is small, and here so that the core is tested
-by something that lives beside it. A seed names a run.
+Unlike the model checker, this test has no schedule to shrink. It is small and depends only on the core. A
+seed determines a run.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _BOOTSTRAP = Entry(
 
 
 class Peer:
-    """One node with its disk: writes, applications and installations end when they are drawn."""
+    """One node and its disk. Writes, applies and snapshot installations complete at random times."""
 
     def __init__(self, config: Config, *, first: bool) -> None:
         self.config = config
@@ -80,7 +80,7 @@ class Peer:
 
 
 class Cluster:
-    """Everything that happens is drawn from one seed; ``check`` after every step."""
+    """A cluster whose events are all generated from one seed. ``check`` runs after every step."""
 
     def __init__(self, seed: int) -> None:
         self.draw = Random(f"{seed}/reconfiguration")
@@ -207,7 +207,7 @@ class Cluster:
         self.check(node_id, before, effects)
 
     def _write(self, node_id: int, peer: Peer) -> None:
-        """The oldest write ends."""
+        """Complete the oldest pending write."""
         if not peer.writes:
             return
         effects, under = peer.writes.pop(0)
@@ -229,7 +229,7 @@ class Cluster:
     def count(self, what: str) -> None:
         self.seen[what] = self.seen.get(what, 0) + 1
 
-    # --- what must always be true ------------------------------------------------------------------------
+    # --- invariants
 
     def check(self, node_id: int, before: RaftState | None, effects: Effects) -> None:
         peer = self.peers[node_id]
@@ -266,7 +266,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("block", range(4))
-def test_nobody_ever_disagrees(block: int) -> None:
+def test_invariants_hold_under_random_reconfiguration(block: int) -> None:
     seen: dict[str, int] = {}
     for seed in range(block * 60, block * 60 + 60):
         cluster = Cluster(seed)
@@ -276,7 +276,7 @@ def test_nobody_ever_disagrees(block: int) -> None:
     assert all(seen[what] >= 50 for what in ("elected", "changed", "joint", "compacted", "installed", "read"))
 
 
-def test_a_run_is_a_function_of_its_seed() -> None:
+def test_run_is_deterministic_for_a_seed() -> None:
     digests = []
     for _ in range(2):
         cluster = Cluster(5)

@@ -1,5 +1,7 @@
-"""Lives of one id told apart (ack-from-old-session, heartbeat-commit-unchecked), and proposals that find
-their leader in the end."""
+"""Sessions, which distinguish incarnations of one node id, and proposal forwarding.
+
+See the planted bugs ack-from-old-session and heartbeat-commit-unchecked.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,7 @@ from .nodes import Node, entries_of, follower, leader, sent
 
 
 def joiner(session: int) -> Node:
-    """A node that is a member of nothing and has got its first entry in ``session``."""
+    """Return a node with an empty configuration that received its first entry in ``session``."""
     node = Node(restart(Config(node_id=1, voters=()), HardState()))
     request = AppendRequest(
         sender=2,
@@ -63,9 +65,8 @@ def beat(commit: int, session: int = 0, *, term: int = 3, commit_term: int = 1) 
     )
 
 
-def test_a_late_heartbeat_from_before_a_wipe_commits_nothing() -> None:
-    """heartbeat-commit-unchecked: remove, wipe, add again, and a heartbeat arrives that speaks of what the
-    former life had."""
+def test_delayed_heartbeat_from_before_a_wipe_commits_nothing() -> None:
+    """heartbeat-commit-unchecked: the node is removed, wiped and added again, then gets an old heartbeat."""
     fresh = Node(restart(Config(node_id=1, voters=()), HardState()))
     fresh.hear(beat(20))
     assert (fresh.state.commit_index, fresh.state.leader_id) == (0, 2)
@@ -73,27 +74,26 @@ def test_a_late_heartbeat_from_before_a_wipe_commits_nothing() -> None:
     node = joiner(session=21)
     assert node.hear(beat(20)).refusals[0].rule == "heartbeat/not-held"
     assert node.state.commit_index == 0
-    node.hear(beat(1))  # the very entry: it is committed, whoever had confirmed it
+    node.hear(beat(1))  # index and term match, so the entry is committed
     assert node.state.commit_index == 1
 
 
-def test_a_heartbeat_commits_only_the_entry_that_it_names() -> None:
-    """Wiped, and then late appends of two terms: in the place of which a heartbeat speaks there is another
-    entry, of the older term."""
+def test_heartbeat_commits_only_an_entry_with_a_matching_term() -> None:
+    """After a wipe and delayed requests from two terms, the entry at leaderCommit has an older term."""
     node = Node(restart(Config(node_id=1, voters=()), HardState()))
     node.hear(node.append(2, 0, 0, [1, 2, 2], sender=3))
     node.hear(node.append(3, 1, 1, []))
     (question,) = sent(node.hear(beat(3, commit_term=3)), HeartbeatReply)
     assert (question.lacks, node.state.commit_index) == (3, 0)
     assert node.effects.refusals[0].rule == "heartbeat/not-held"
-    with pytest.raises(Corruption, match="its log holds one of term 2 there"):
+    with pytest.raises(Corruption, match="its log has an entry of term 2 at that index"):
         node.hear(msgspec.structs.replace(beat(3, commit_term=3), lost=True))
     node.hear(beat(3, commit_term=2))
     assert node.state.commit_index == 3
 
 
-def test_a_leader_tells_nothing_of_an_entry_that_it_has_forgotten() -> None:
-    """A snapshot is due to that member; without its term the entry could not be told from another."""
+def test_heartbeat_omits_a_compacted_commit_index() -> None:
+    """Without its term, the entry cannot be identified. The follower will get a snapshot instead."""
     node = leader(voters=(1, 2))
     node.write()
     node.hear(node.held(2, 1))
@@ -106,8 +106,8 @@ def test_a_leader_tells_nothing_of_an_entry_that_it_has_forgotten() -> None:
     assert known_commit(forgetful, peer) == 0
 
 
-def test_a_member_that_lacks_what_it_should_have_confirmed_asks_the_leader() -> None:
-    """It may have been removed, wiped and added again, and the heartbeat may be a late one."""
+def test_follower_reports_a_missing_acknowledged_entry() -> None:
+    """The heartbeat may be a delayed one from before the member was removed, wiped and added again."""
     for node, session in ((joiner(session=21), 21), (follower([1]), 0)):
         for quiet in (False, True):
             request = msgspec.structs.replace(beat(20, session=session), quiet=quiet)
@@ -116,7 +116,7 @@ def test_a_member_that_lacks_what_it_should_have_confirmed_asks_the_leader() -> 
             assert node.effects.refusals[0].rule == "heartbeat/not-held"
 
 
-def test_a_leader_tells_a_member_what_it_lost_if_it_confirmed_that_in_this_life() -> None:
+def test_leader_confirms_a_loss_only_within_the_same_session() -> None:
     node = leader()
     node.do(Propose((b"a",)))
     node.write()
@@ -132,8 +132,8 @@ def test_a_leader_tells_a_member_what_it_lost_if_it_confirmed_that_in_this_life(
         assert node.effects.refusals[0].rule == "append/other-session"
 
 
-def test_a_member_is_not_told_that_it_lost_what_is_not_committed_or_not_its_own() -> None:
-    """Entry 2 is confirmed by 2 alone, and entry 1 is committed without 3."""
+def test_leader_confirms_no_loss_of_uncommitted_or_unacknowledged_entries() -> None:
+    """Only node 2 acknowledged entry 2, and entry 1 was committed without node 3."""
     node = leader(voters=(1, 2, 3, 4, 5))
     node.do(Propose((b"a",)))
     node.write()
@@ -144,15 +144,15 @@ def test_a_member_is_not_told_that_it_lost_what_is_not_committed_or_not_its_own(
         assert not sent(node.hear(question), HeartbeatRequest)
 
 
-def test_a_member_that_lost_what_it_confirmed_stops() -> None:
+def test_follower_stops_when_the_leader_confirms_a_loss() -> None:
     for node, session in ((joiner(session=21), 21), (follower([1]), 0)):
         node.hear(beat(20, session=session))
         with pytest.raises(Corruption, match="durable entries were lost"):
             node.hear(msgspec.structs.replace(beat(20, session=session), lost=True))
 
 
-def test_what_another_life_lost_does_not_stop_a_member() -> None:
-    """It believes only what it has asked for; what it has not, it asks about."""
+def test_loss_in_another_session_does_not_stop_the_follower() -> None:
+    """A follower accepts a loss confirmation only for the entry and session that it reported."""
     node = joiner(session=21)
     late = msgspec.structs.replace(beat(20, session=4), lost=True, quiet=True)
     node.hear(beat(20, session=21))
@@ -165,8 +165,8 @@ def test_what_another_life_lost_does_not_stop_a_member() -> None:
     assert other.state.asked == (0, 0)
 
 
-def test_what_came_meanwhile_is_not_lost() -> None:
-    """The answer says that the entry had been confirmed, and by now it has been sent again."""
+def test_loss_confirmation_is_ignored_once_the_entry_has_arrived() -> None:
+    """The leader confirms the loss, but the follower has received the entry again in the meantime."""
     node = follower([1])
     node.hear(beat(2, term=1))
     assert node.state.asked == (0, 2)
@@ -175,7 +175,7 @@ def test_what_came_meanwhile_is_not_lost() -> None:
     assert (node.state.commit_index, node.effects.refusals) == (2, ())
 
 
-def test_who_lacks_something_has_heard_its_leader_all_the_same() -> None:
+def test_heartbeat_for_a_missing_entry_resets_the_election_timer() -> None:
     node = follower([1])
     node.hear(beat(0, term=1))
     node.tick(5)
@@ -183,8 +183,8 @@ def test_who_lacks_something_has_heard_its_leader_all_the_same() -> None:
     assert node.state.election_elapsed == 0
 
 
-def test_a_member_that_lost_its_disk_is_probed_at_the_pace_of_heartbeats() -> None:
-    """It refuses behind what it has confirmed: a probe at the same place at once would be refused at once."""
+def test_wiped_follower_is_probed_only_once_per_heartbeat() -> None:
+    """It rejects at or below its matchIndex, so an immediate retry would cause a busy loop."""
     node = leader(voters=(1, 2))
     node.write()
     node.hear(node.held(2, 1))
@@ -194,20 +194,20 @@ def test_a_member_that_lost_its_disk_is_probed_at_the_pace_of_heartbeats() -> No
     assert node.effects.refusals[0].rule == "append/stale-refusal"
 
 
-def test_an_answer_to_a_round_that_was_never_sent_confirms_nothing() -> None:
+def test_response_to_an_unsent_round_is_ignored() -> None:
     node = leader(voters=(1, 2))
     before = node.state
     node.hear(HeartbeatReply(sender=2, to=1, term=1, context=60))
     assert (node.state, node.effects.refusals[0].rule) == (before, "read/no-such-round")
 
 
-def test_a_target_that_may_not_campaign_still_knows_its_leader() -> None:
+def test_timeout_now_to_a_non_voter_keeps_the_known_leader() -> None:
     node = follower([1], voters=(2, 3))
     node.hear(beat(0), TimeoutNow(sender=2, to=1, term=3))
     assert (node.state.leader_id, node.effects.refusals[0].rule) == (2, "election/not-a-voter")
 
 
-def test_a_late_append_of_an_older_session_is_answered_in_that_session() -> None:
+def test_response_echoes_the_session_of_a_delayed_request() -> None:
     node = joiner(session=21)
     late = AppendRequest(
         sender=2, to=1, term=3, prev_log_index=0, prev_log_term=0, entries=entries_of([1]), leader_commit=0
@@ -217,7 +217,7 @@ def test_a_late_append_of_an_older_session_is_answered_in_that_session() -> None
 
 
 def grown() -> Node:
-    """A leader of 1 and 2 that has just added 3, by entry 2."""
+    """Return the leader of voters 1 and 2, which has just added voter 3 with entry 2."""
     node = leader(voters=(1, 2))
     node.write()
     node.hear(node.held(2, 1))
@@ -229,7 +229,7 @@ def grown() -> Node:
     return node
 
 
-def test_an_answer_counts_only_in_its_own_session() -> None:
+def test_acknowledgment_counts_only_in_its_own_session() -> None:
     node = grown()
     assert [each.session for each in sent(node.effects, AppendRequest)] == [2]
     node.do(Propose((b"x",)))
@@ -240,7 +240,7 @@ def test_an_answer_counts_only_in_its_own_session() -> None:
     assert node.state.commit_index == 3
 
 
-def test_a_new_leader_believes_all_members_that_were_there_at_its_election() -> None:
+def test_new_leader_uses_session_zero_for_existing_members() -> None:
     node = leader([1], voters=(1, 2, 3))
     assert {each.session for each in node.effects.send if isinstance(each, AppendRequest)} == {0}
 
@@ -253,21 +253,21 @@ def forwarded(term: int, *, change: bytes = b"") -> ProposeRequest:
     return ProposeRequest(sender=3, to=1, term=term, entries=(b"x",), conf_changes=changes)
 
 
-def test_a_proposal_that_finds_an_old_leader_is_handed_on() -> None:
+def test_former_leader_forwards_a_proposal_from_an_older_term() -> None:
     node = follower()
     node.hear(beat(0, term=5))
     (message,) = sent(node.hear(forwarded(4)), ProposeRequest)
     assert (message.sender, message.to, message.term, message.entries) == (1, 2, 5, (b"x",))
 
 
-def test_a_proposal_is_not_handed_on_by_whoever_knows_no_better() -> None:
+def test_follower_does_not_forward_a_proposal_from_the_same_term() -> None:
     node = follower()
     node.hear(beat(0, term=5))
     effects = node.hear(forwarded(5))
     assert (effects.send, effects.refusals[0].rule) == ((), "propose/not-leader")
 
 
-def test_a_leader_takes_entries_and_changes_of_one_message() -> None:
+def test_leader_appends_entries_and_changes_from_one_message() -> None:
     node = leader(voters=(1, 2, 3))
     node.write()
     node.hear(node.held(2, 1))
@@ -278,7 +278,7 @@ def test_a_leader_takes_entries_and_changes_of_one_message() -> None:
     assert node.hear(forwarded(1, change=b"\xc1")).refusals[0].rule == "conf/malformed"
 
 
-def test_proposals_come_back_while_leadership_is_handed_over() -> None:
+def test_proposals_are_dropped_during_a_transfer() -> None:
     node = leader(voters=(1, 2, 3))
     node.write()
     node.hear(node.held(2, 1))
@@ -290,8 +290,8 @@ def test_proposals_come_back_while_leadership_is_handed_over() -> None:
     assert {refusal.rule for refusal in effects.refusals} == {"propose/transferring"}
 
 
-def test_a_leader_whose_transfer_fails_leaves_the_joint_configuration_then() -> None:
-    """While it hands over it appends nothing, or the target would lack an entry (thesis 3.10)."""
+def test_leader_leaves_the_joint_configuration_after_a_failed_transfer() -> None:
+    """It appends nothing during the transfer, or the target would lack an entry (thesis 3.10)."""
     node = leader(voters=(1, 2, 3))
     node.write()
     node.hear(node.held(2, 1))
@@ -309,8 +309,8 @@ def test_a_leader_whose_transfer_fails_leaves_the_joint_configuration_then() -> 
     assert [decode_conf_change(entry.data) for entry in node.effects.entries] == [ConfChange()]
 
 
-def test_a_proposal_sent_to_who_does_not_lead_is_kept_only_between_two_leaders() -> None:
-    """With a leader in sight that the sender knows as well, its driver asks there."""
+def test_misdirected_proposal_is_returned_only_if_no_leader_is_known() -> None:
+    """If the receiver knows a leader, so does the sender, whose driver retries there."""
     node = follower()
     proposal = ProposeRequest(sender=3, to=1, term=1, entries=(b"a",))
     node.hear(node.beat(1))
@@ -321,8 +321,8 @@ def test_a_proposal_sent_to_who_does_not_lead_is_kept_only_between_two_leaders()
     assert node.hear(proposal).dropped == (b"a",)
 
 
-def test_a_joint_configuration_is_left_once() -> None:
-    """What is applied while the leave is under way, entries of before it, does not append another (6)."""
+def test_leave_joint_is_proposed_only_once() -> None:
+    """Applying earlier entries while the leave entry is pending does not append another one (6)."""
     node = leader(voters=(1, 2, 3))
     node.write()
     node.hear(node.held(2, 1))
@@ -339,7 +339,7 @@ def test_a_joint_configuration_is_left_once() -> None:
     assert node.state.configuration.outgoing == ()
 
 
-def test_what_counts_as_uncommitted_is_counted_off_again() -> None:
+def test_commit_releases_uncommitted_bytes() -> None:
     node = leader(voters=(1, 2, 3), max_uncommitted_bytes=10)
     node.write()
     node.hear(node.held(2, 1))
@@ -354,7 +354,7 @@ def test_what_counts_as_uncommitted_is_counted_off_again() -> None:
         assert node.state.leadership.uncommitted_bytes == 0
 
 
-def test_an_unreachable_member_is_probed_behind_what_it_confirmed() -> None:
+def test_unreachable_follower_is_probed_after_its_match_index() -> None:
     node = leader(voters=(1, 2))
     node.hear(node.held(2, 1))
     node.do(Propose((b"a",)), Propose((b"b",)), Unreachable(2))
@@ -369,7 +369,7 @@ def test_an_unreachable_member_is_probed_behind_what_it_confirmed() -> None:
 # --- traces ----------------------------------------------------------------------------------------------
 
 
-def test_a_trace_that_begins_with_a_snapshot_repeats_itself() -> None:
+def test_trace_that_starts_from_a_snapshot_verifies() -> None:
     node = grown()
     node.do(SnapshotReady(snapshot_meta(node.state), 1))
     assert node.state.role == Role.LEADER

@@ -1,4 +1,4 @@
-"""Compaction, sending and loading snapshots, and restarting from one: single rules."""
+"""Log compaction, sending and installing snapshots, and restarting from a snapshot."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def snapshot(index: int, term: int, *, leader_term: int = 4, session: int = 0) -
 
 
 def applied(count: int) -> Node:
-    """A follower that has applied ``count`` entries of term 1."""
+    """Return a follower that has applied ``count`` entries of term 1."""
     node = follower([1] * count, commit=count)
     node.write()
     node.tick(1)
@@ -60,7 +60,7 @@ def applied(count: int) -> Node:
 # --- the log ---------------------------------------------------------------------------------------------
 
 
-def test_compaction_leaves_older_views_alone() -> None:
+def test_compaction_does_not_change_older_views() -> None:
     log = log_of(entries_of([1, 1, 2, 2]))
     short = log.compacted(2)
     assert [entry.index for entry in short.entries(3, 4)] == [3, 4]
@@ -80,14 +80,14 @@ def test_compaction_frees_the_entries() -> None:
     assert len(log.buffer) == 10
 
 
-def test_a_compacted_log_is_the_same_however_it_came_about() -> None:
+def test_compacted_log_equals_a_log_loaded_with_the_same_base() -> None:
     compacted = log_of(entries_of([1, 1, 2, 2])).compacted(2)
     loaded = log_of(entries_of([2, 2], 3), 2, 1)
     assert compacted == loaded
     assert compacted.digest() == loaded.digest()
 
 
-def test_the_log_knows_its_configuration_changes() -> None:
+def test_log_tracks_configuration_changes() -> None:
     change = Entry(1, 2, encode_conf_change(ConfChange()), EntryKind.CONF_CHANGE)
     log = log_of((Entry(1, 1), change, Entry(1, 3)))
     assert log.changes(1, 3) == (change,)
@@ -99,7 +99,7 @@ def test_the_log_knows_its_configuration_changes() -> None:
 
 
 @pytest.mark.parametrize("kinds", list(product((EntryKind.NORMAL, EntryKind.CONF_CHANGE), repeat=5)))
-def test_the_log_knows_its_newest_change_however_it_is_cut(kinds: tuple[EntryKind, ...]) -> None:
+def test_last_change_is_correct_after_truncation_and_compaction(kinds: tuple[EntryKind, ...]) -> None:
     entries = [Entry(1, index, b"", kind) for index, kind in enumerate(kinds, 1)]
     whole = log_of(tuple(entries))
     for base, last in combinations_with_replacement(range(6), 2):
@@ -112,7 +112,7 @@ def test_the_log_knows_its_newest_change_however_it_is_cut(kinds: tuple[EntryKin
 # --- compaction ------------------------------------------------------------------------------------------
 
 
-def test_only_as_much_is_forgotten_as_may_be() -> None:
+def test_log_is_compacted_only_up_to_release() -> None:
     node = applied(5)
     node.do(SnapshotReady(snapshot_meta(node.state), 2))
     assert (node.state.log.base_index, node.terms) == (2, [1, 1, 1])
@@ -120,7 +120,7 @@ def test_only_as_much_is_forgotten_as_may_be() -> None:
     assert node.state.log.base_index == 2
 
 
-def test_an_older_snapshot_than_the_newest_is_ignored() -> None:
+def test_snapshot_older_than_the_newest_is_ignored() -> None:
     node = applied(5)
     node.do(SnapshotReady(snapshot_meta(node.state), 0))
     before = node.state
@@ -129,14 +129,14 @@ def test_an_older_snapshot_than_the_newest_is_ignored() -> None:
     assert node.state is before
 
 
-def test_a_snapshot_of_what_is_not_applied_is_a_mistake() -> None:
+def test_snapshot_beyond_the_applied_index_fails_an_assertion() -> None:
     node = applied(2)
     node.hear(node.append(1, 2, 1, [1]))
     with pytest.raises(AssertionError):
         node.do(SnapshotReady(SnapshotMeta(3, 1, VOTERS), 3))
 
 
-def test_what_comes_before_the_base_is_committed_and_acknowledged_so() -> None:
+def test_append_before_the_base_is_acknowledged_at_the_commit_index() -> None:
     node = applied(5)
     node.do(SnapshotReady(snapshot_meta(node.state), 4))
     effects = node.hear(node.append(1, 2, 1, [1, 1]))
@@ -145,10 +145,10 @@ def test_what_comes_before_the_base_is_committed_and_acknowledged_so() -> None:
     assert effects.send == ()
 
 
-# --- loading ---------------------------------------------------------------------------------------------
+# --- installing
 
 
-def test_nothing_is_acknowledged_or_released_while_a_snapshot_is_loaded() -> None:
+def test_nothing_is_acknowledged_or_released_during_installation() -> None:
     node = follower([1, 1], commit=1)
     effects = node.hear(snapshot(5, 3))
     assert effects.install == effects.configuration == META
@@ -165,7 +165,7 @@ def test_nothing_is_acknowledged_or_released_while_a_snapshot_is_loaded() -> Non
     assert [entry.index for entry in node.write().committed] == [6]
 
 
-def test_nobody_is_told_who_does_not_lead_any_more() -> None:
+def test_installation_is_not_acknowledged_to_a_former_leader() -> None:
     node = follower([1, 1])
     node.hear(snapshot(5, 3), node.beat(6, sender=3))
     effects = node.do(SnapshotInstalled(5))
@@ -173,7 +173,7 @@ def test_nobody_is_told_who_does_not_lead_any_more() -> None:
     assert node.state.applied_index == 5
 
 
-def test_a_log_that_holds_the_snapshots_entry_is_kept() -> None:
+def test_log_that_has_the_snapshots_last_entry_is_retained() -> None:
     node = follower([1, 1, 3, 3, 3, 3])
     effects = node.hear(snapshot(5, 3, session=7))
     assert effects.install is None
@@ -183,7 +183,7 @@ def test_a_log_that_holds_the_snapshots_entry_is_kept() -> None:
     assert reply == AppendReply(sender=1, to=2, term=4, success=True, match_index=5, session=7)
 
 
-def test_a_snapshot_without_a_configuration_is_refused() -> None:
+def test_snapshot_with_an_invalid_configuration_is_rejected() -> None:
     node = follower()
     meta = SnapshotMeta(5, 3, (1, 1))
     effects = node.hear(SnapshotRequest(sender=2, to=1, term=4, meta=meta))
@@ -191,13 +191,13 @@ def test_a_snapshot_without_a_configuration_is_refused() -> None:
     assert node.state.installing is None
 
 
-def test_an_answer_about_no_snapshot_is_ignored() -> None:
+def test_unexpected_snapshot_installed_event_is_ignored() -> None:
     node = follower([1])
     assert node.do(SnapshotInstalled(5)).refusals[0].rule == "snapshot/stale"
     assert node.state.applied_index == 0
 
 
-def test_while_a_snapshot_is_loaded_others_have_to_wait() -> None:
+def test_other_snapshot_events_are_ignored_during_installation() -> None:
     node = follower([1, 1], commit=1)
     node.hear(snapshot(5, 3))
     for event in (SnapshotInstalled(4), SnapshotReady(SnapshotMeta(1, 1, VOTERS), 0)):
@@ -209,7 +209,7 @@ def test_while_a_snapshot_is_loaded_others_have_to_wait() -> None:
     assert (state.installing, state.snapshot) == (None, META)
 
 
-def test_a_new_leader_can_send_what_it_has_loaded_itself() -> None:
+def test_new_leader_can_send_a_snapshot_that_it_installed() -> None:
     node = follower([1], voters=(1, 2, 3))
     node.hear(snapshot(5, 3))
     node.do(SnapshotInstalled(5))
@@ -225,7 +225,7 @@ def test_a_new_leader_can_send_what_it_has_loaded_itself() -> None:
 
 
 def lagging() -> Node:
-    """A leader of 1, 2 and 3 whose member 3 is being sent a snapshot at 2; its log goes on to 4."""
+    """Return a 3-voter leader with a log up to 4 that is sending node 3 a snapshot at index 2."""
     node = leader([1])
     node.hear(node.held(2, 2))
     node.write()
@@ -244,7 +244,7 @@ def state_of(node: Node, member: int) -> tuple[int, int, int]:
     return peer.state, peer.match_index, peer.next_index
 
 
-def test_a_member_is_sent_nothing_else_while_a_snapshot_is_on_its_way() -> None:
+def test_no_entries_are_sent_while_a_snapshot_is_in_flight() -> None:
     node = lagging()
     assert state_of(node, 3) == (ProgressState.SNAPSHOT, 0, 3)
     messages = node.do(Propose((b"c",))).send + tuple(node.tick(5))
@@ -253,12 +253,12 @@ def test_a_member_is_sent_nothing_else_while_a_snapshot_is_on_its_way() -> None:
     assert not [each for each in messages if isinstance(each, AppendRequest) and each.to == 3]
 
 
-def test_who_has_fallen_silent_is_sent_no_snapshot_before_it_answers() -> None:
-    """It may be down for long, and a snapshot is large."""
+def test_inactive_follower_gets_no_snapshot_until_it_responds() -> None:
+    """The follower may be down for a long time, and a snapshot is large."""
     node = leader([1], check_quorum=True, election_ticks=10, max_inflight_appends=1)
     node.write()
     node.hear(node.held(2, 2), node.held(3, 2))
-    for index in (3, 4):  # 3 is sent the first, and never answers
+    for index in (3, 4):  # node 3 is sent the first entry and never responds
         node.do(Propose((b"a",)))
         node.write()
         node.hear(node.held(2, index))
@@ -272,7 +272,7 @@ def test_who_has_fallen_silent_is_sent_no_snapshot_before_it_answers() -> None:
     assert (request.to, request.meta.index) == (3, 4)
 
 
-def test_an_acknowledgement_ends_it_without_a_report() -> None:
+def test_acknowledgment_ends_the_snapshot_state_without_a_report() -> None:
     node = lagging()
     effects = node.hear(node.held(3, 2))
     assert [entry.index for each in sent(effects, AppendRequest) for entry in each.entries] == [3, 4]
@@ -283,7 +283,7 @@ def test_an_acknowledgement_ends_it_without_a_report() -> None:
 
 
 @pytest.mark.parametrize(("ok", "next_index"), [(True, 3), (False, 1)])
-def test_after_a_report_the_next_try_waits_for_a_beat(ok: bool, next_index: int) -> None:
+def test_retry_after_a_snapshot_report_waits_for_a_heartbeat(ok: bool, next_index: int) -> None:
     node = lagging()
     assert node.do(SnapshotSent(3, ok)).send == ()
     assert state_of(node, 3) == (ProgressState.PROBE, 0, next_index)
@@ -293,8 +293,8 @@ def test_after_a_report_the_next_try_waits_for_a_beat(ok: bool, next_index: int)
     assert isinstance(message, AppendRequest if ok else SnapshotRequest)
 
 
-def test_who_was_sent_a_newer_snapshot_than_was_asked_for_is_not_sent_another() -> None:
-    """The log before it may be gone by now, and the member may take its time to load it."""
+def test_sending_a_newer_snapshot_than_requested_avoids_another() -> None:
+    """The log before that snapshot may be compacted by now, and the follower may be slow to install it."""
     node = lagging()
     node.write()
     node.hear(node.held(2, 4))
@@ -307,7 +307,7 @@ def test_who_was_sent_a_newer_snapshot_than_was_asked_for_is_not_sent_another() 
     assert isinstance(message, AppendRequest) and message.prev_log_index == 4
 
 
-def test_a_late_refusal_does_not_disturb_a_snapshot() -> None:
+def test_stale_rejection_does_not_interrupt_a_snapshot() -> None:
     node = lagging()
     for prev in (1, 2):
         refusal = AppendReply(sender=3, to=1, term=2, success=False, prev_log_index=prev)
@@ -316,14 +316,14 @@ def test_a_late_refusal_does_not_disturb_a_snapshot() -> None:
         assert state_of(node, 3) == (ProgressState.SNAPSHOT, 0, 3)
 
 
-def test_a_lost_connection_does_not_disturb_a_snapshot() -> None:
-    """It has a connection of its own, and its sender reports."""
+def test_unreachable_does_not_interrupt_a_snapshot() -> None:
+    """The snapshot uses a separate connection, whose sender reports the result."""
     node = lagging()
     node.do(Unreachable(3))
     assert state_of(node, 3) == (ProgressState.SNAPSHOT, 0, 3)
 
 
-def test_reports_of_strangers_and_to_followers_are_ignored() -> None:
+def test_snapshot_report_for_unknown_member_or_on_follower_is_ignored() -> None:
     node = lagging()
     before = node.state
     node.do(SnapshotSent(9, True))
@@ -339,7 +339,7 @@ def test_reports_of_strangers_and_to_followers_are_ignored() -> None:
 CONFIG = Config(node_id=1, voters=(1,))
 
 
-def test_a_restart_keeps_entries_the_snapshot_covers_for_those_who_lag() -> None:
+def test_restart_retains_entries_that_the_snapshot_covers() -> None:
     entries = entries_of([1, 1, 1, 3, 3, 3], 2)
     state = restart(CONFIG, HardState(3, 0, 6), entries, snapshot=SnapshotMeta(5, 3, VOTERS))
     assert (state.log.base_index, state.log.base_term, state.log.last_index) == (2, 1, 7)
@@ -348,38 +348,38 @@ def test_a_restart_keeps_entries_the_snapshot_covers_for_those_who_lag() -> None
     assert (known.log.base_index, known.log.base_term) == (1, 1)
 
 
-def test_a_log_from_before_the_snapshot_is_forgotten() -> None:
+def test_restart_discards_a_log_that_predates_the_snapshot() -> None:
     for entries in (entries_of([1, 1, 1]), entries_of([1] * 9), ()):
         state = restart(CONFIG, HardState(3, 0, 2), entries, snapshot=META)
         assert (state.log.base_index, state.log.last_index, state.log.last_term) == (5, 5, 3)
 
 
-def test_a_whole_log_is_kept_whole_behind_a_snapshot() -> None:
+def test_restart_retains_a_complete_log_with_a_snapshot() -> None:
     state = restart(CONFIG, HardState(3), entries_of([1, 1, 1, 3, 3, 3]), snapshot=META)
     assert (state.log.base_index, state.log.base_term, state.log.last_index) == (0, 0, 6)
 
 
-def test_changes_that_the_snapshot_covers_are_not_made_again() -> None:
-    """Member 4 was added by entry 4 and removed by entry 5, say, whose data the test leaves out."""
+def test_restart_skips_changes_that_the_snapshot_covers() -> None:
+    """Entry 4 added member 4. Assume that entry 5, whose data the test omits, removed it again."""
     data = encode_conf_change(ConfChange((Change(ChangeKind.ADD_VOTER, 4),)))
     entries = (Entry(1, 3), Entry(3, 4, data, EntryKind.CONF_CHANGE), Entry(3, 5), Entry(3, 6))
     assert restart(CONFIG, HardState(3), entries, 6, META).configuration.voters == VOTERS
 
 
 @pytest.mark.parametrize("first", [7, 9])
-def test_a_gap_behind_the_snapshot_is_told(first: int) -> None:
+def test_restart_rejects_a_gap_after_the_snapshot(first: int) -> None:
     with pytest.raises(ValueError, match="cannot follow entry 5"):
         restart(CONFIG, HardState(3), entries_of([3], first), snapshot=META)
 
 
-def test_changes_behind_the_snapshot_are_made_up_to_what_is_applied() -> None:
+def test_restart_applies_changes_up_to_the_applied_index() -> None:
     data = encode_conf_change(ConfChange((Change(ChangeKind.ADD_VOTER, 4),)))
     entries = (Entry(3, 6, data, EntryKind.CONF_CHANGE), Entry(3, 7))
     assert restart(CONFIG, HardState(3), entries, 6, META).configuration.voters == (1, 2, 3, 4)
     assert restart(CONFIG, HardState(3), entries, 5, META).configuration.voters == (1, 2, 3)
 
 
-def test_who_holds_two_changes_knows_that_the_first_is_committed() -> None:
+def test_restart_with_two_changes_commits_the_first() -> None:
     entries = tuple(
         Entry(1, i, encode_conf_change(ConfChange((Change(ChangeKind.ADD_VOTER, i),))), EntryKind.CONF_CHANGE)
         for i in (1, 2, 3)
@@ -389,7 +389,7 @@ def test_who_holds_two_changes_knows_that_the_first_is_committed() -> None:
     assert [entry.index for entry in step(state, Persisted(3, 1)).effects.committed] == [1, 2]
 
 
-def test_digests_tell_a_node_with_a_snapshot_from_one_without() -> None:
+def test_digest_depends_on_the_snapshot() -> None:
     entries = entries_of([3] * 3, 6)
     plain = restart(CONFIG, HardState(3), entries, 6, META)
     other = restart(CONFIG, HardState(3), entries, 6, SnapshotMeta(5, 3, VOTERS, learners=(9,)))

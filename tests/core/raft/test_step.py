@@ -1,4 +1,4 @@
-"""Single rules of the core, one by one, and that ``step`` is a function."""
+"""Individual rules of the Raft core, and the purity of ``step``."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def append(term: int, prev: int, prev_term: int, *terms: int, commit: int = 0, s
     )
 
 
-def test_step_gives_the_same_answer_again_from_an_old_state() -> None:
+def test_step_is_repeatable_from_an_old_state() -> None:
     old = leader()
     first = step(old, Propose((b"a",)))
     step(first.state, Propose((b"b",)))
@@ -78,7 +78,7 @@ def test_an_idle_tick_has_no_effects() -> None:
     assert step(node(), Tick()).effects is NO_EFFECTS
 
 
-def test_a_digest_tells_states_apart() -> None:
+def test_different_states_have_different_digests() -> None:
     state = node()
     assert state_digest(state) != state_digest(step(state, Tick()).state)
 
@@ -100,7 +100,7 @@ def test_a_digest_is_the_same_in_another_process_and_hash_seed() -> None:
     assert seen[0] == seen[1] != b""
 
 
-def test_a_late_answer_of_the_disk_for_replaced_entries_is_ignored() -> None:
+def test_persisted_for_replaced_entries_is_ignored() -> None:
     state = step(node(), append(1, 0, 0, 1, 1)).state
     state = step(state, append(2, 0, 0, 2, sender=3)).state
     after = step(state, Persisted(2, 1))
@@ -108,7 +108,7 @@ def test_a_late_answer_of_the_disk_for_replaced_entries_is_ignored() -> None:
     assert after.effects.refusals[0].rule == "persisted/replaced"
 
 
-def test_an_entry_written_replaced_and_written_again_is_durable_only_the_second_time() -> None:
+def test_rewritten_entry_is_durable_only_after_the_second_write() -> None:
     state = step(node(), append(1, 0, 0, 1)).state
     state = step(state, append(2, 0, 0, 2, sender=3)).state
     state = step(state, append(3, 0, 0, 1)).state
@@ -122,14 +122,14 @@ def test_a_write_of_an_earlier_term_counts_when_nothing_was_replaced() -> None:
     assert step(state, Persisted(1, 1, 1)).state.persisted_index == 1
 
 
-def test_an_append_that_tells_of_a_commit_releases_what_is_durable() -> None:
+def test_leader_commit_in_an_append_releases_durable_entries() -> None:
     state = step(node(), append(1, 0, 0, 1, 1)).state
     state = step(state, Persisted(2, 1)).state
     after = step(state, append(1, 2, 1, 1, commit=2))
     assert [entry.index for entry in after.effects.committed] == [1, 2]
 
 
-def test_a_heartbeat_that_tells_of_a_commit_releases_what_is_durable() -> None:
+def test_leader_commit_in_a_heartbeat_releases_durable_entries() -> None:
     state = step(node(), append(1, 0, 0, 1, 1, 1)).state
     state = step(state, Persisted(2, 1)).state
     beat = HeartbeatRequest(sender=2, to=1, term=1, leader_commit=3, commit_term=1)
@@ -139,10 +139,10 @@ def test_a_heartbeat_that_tells_of_a_commit_releases_what_is_durable() -> None:
 
 
 @pytest.mark.parametrize(("event", "answer"), [
-    (append(1, 0, 0, 1), True), (append(1, 7, 1, 1), False),  # accepted, refused
+    (append(1, 0, 0, 1), True), (append(1, 7, 1, 1), False),  # accepted, rejected
     (Receive(HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0)), None),
 ])  # fmt: skip
-def test_whatever_the_leader_says_starts_the_election_timer_anew(event: Receive, answer: bool | None) -> None:
+def test_any_leader_message_resets_the_election_timer(event: Receive, answer: bool | None) -> None:
     state = step(node(), append(1, 0, 0)).state
     for _ in range(5):
         state = step(state, Tick()).state
@@ -154,21 +154,21 @@ def test_whatever_the_leader_says_starts_the_election_timer_anew(event: Receive,
     assert after.state.election_elapsed == 0
 
 
-def test_what_is_applied_is_not_applied_less() -> None:
-    """A driver's late word of what it applied earlier."""
+def test_applied_index_never_decreases() -> None:
+    """The driver may report an earlier applied index late."""
     state = step(node(), append(1, 0, 0, 1, 1, commit=2)).state
     state = step(step(state, Persisted(2, 1)).state, Applied(2)).state
     assert step(state, Applied(1)).state is state
 
 
-def test_committed_entries_wait_for_the_own_disk() -> None:
+def test_committed_entries_are_released_only_when_locally_durable() -> None:
     after = step(node(), append(1, 0, 0, 1, commit=1))
     assert after.state.commit_index == 1
     assert after.effects.committed == ()
     assert [entry.index for entry in step(after.state, Persisted(1, 1)).effects.committed] == [1]
 
 
-def test_the_commit_hint_never_speaks_of_entries_that_are_not_durable() -> None:
+def test_persisted_commit_index_covers_only_durable_entries() -> None:
     hard_state = step(node(), append(1, 0, 0, 1, commit=1)).effects.hard_state
     assert hard_state == HardState(1, 0, 0)
 
@@ -179,7 +179,7 @@ def test_replacing_a_committed_entry_stops_the_node() -> None:
         step(state, append(2, 0, 0, 2, commit=1, sender=3))
 
 
-def test_a_leader_that_knows_of_lost_entries_stops_the_node() -> None:
+def test_confirmed_loss_of_entries_stops_the_node() -> None:
     message = HeartbeatRequest(sender=2, to=1, term=1, leader_commit=4, commit_term=1)
     asks = step(node(), Receive(message)).state
     with pytest.raises(Corruption, match="durable entries were lost"):
@@ -187,18 +187,18 @@ def test_a_leader_that_knows_of_lost_entries_stops_the_node() -> None:
 
 
 def test_two_leaders_in_one_term_stop_the_node() -> None:
-    with pytest.raises(Corruption, match="leads term 1"):
+    with pytest.raises(Corruption, match="both leader of term 1"):
         step(leader(), Receive(HeartbeatRequest(sender=2, to=1, term=1, leader_commit=0)))
 
 
-def test_an_acknowledgement_beyond_the_log_is_refused() -> None:
+def test_acknowledgment_beyond_the_log_is_rejected() -> None:
     reply = AppendReply(sender=2, to=1, term=1, success=True, match_index=9)
     after = step(leader(), Receive(reply))
     assert after.state.commit_index == 0
     assert after.effects.refusals[0].rule == "append/ack-beyond-log"
 
 
-def test_a_window_limits_what_is_in_flight() -> None:
+def test_window_limits_in_flight_requests() -> None:
     state = restart(Config(node_id=1, voters=(1, 2), max_inflight_appends=2), HardState())
     while state.role != Role.PRE_CANDIDATE:
         state = step(state, Tick()).state
@@ -217,7 +217,7 @@ def test_a_window_limits_what_is_in_flight() -> None:
     assert [entry.index for entry in message.entries] == [4, 5, 6]
 
 
-def test_a_message_for_somebody_else_is_refused() -> None:
+def test_message_for_another_node_is_rejected() -> None:
     message = HeartbeatRequest(sender=2, to=7, term=9, leader_commit=0)
     after = step(node(), Receive(message))
     assert after.state.current_term == 0
@@ -234,33 +234,33 @@ def test_a_message_for_somebody_else_is_refused() -> None:
         {"voters": (1, 1)},
     ],
 )
-def test_wrong_settings_are_refused_at_construction(settings: dict[str, object]) -> None:
+def test_invalid_config_is_rejected_at_construction(settings: dict[str, object]) -> None:
     values: dict[str, object] = {"node_id": 1, "voters": (1, 2, 3), **settings}
     with pytest.raises(ValueError, match="need"):
         Config(**values)  # type: ignore[arg-type]
 
 
-def test_a_disk_that_lost_what_was_applied_does_not_start() -> None:
+def test_restart_rejects_a_log_shorter_than_the_applied_index() -> None:
     with pytest.raises(ValueError, match="up to index 3"):
         restart(Config(node_id=1, voters=(1,)), HardState(1, 0, 0), (Entry(1, 1),), applied=3)
 
 
-def test_a_disk_that_lost_the_term_of_its_entries_does_not_start() -> None:
+def test_restart_rejects_entries_above_the_current_term() -> None:
     with pytest.raises(ValueError, match="no term above 1"):
         restart(Config(node_id=1, voters=(1,)), HardState(1), (Entry(2, 1),))
 
 
-def test_a_restarted_node_hands_out_what_it_knows_to_be_committed() -> None:
+def test_restarted_node_releases_committed_entries() -> None:
     entries = (Entry(1, 1), Entry(1, 2))
     state = restart(Config(node_id=1, voters=(1, 2)), HardState(1, 0, 2), entries, applied=1)
     assert [entry.index for entry in step(state, Tick()).effects.committed] == [2]
 
 
-def test_every_rule_is_named_somewhere_and_every_name_is_a_rule() -> None:
+def test_rule_ids_in_the_code_match_the_rules_table() -> None:
     folder = Path(tercet.core.raft.__file__).parent
     named: set[str] = set()
     for path in folder.glob("*.py"):
-        if path.name not in ("refusals.py", "types.py"):
+        if path.name not in ("rejections.py", "types.py"):
             named |= set(re.findall(r'"([a-z]+/[a-z]+(?:-[a-z]+)*)"', path.read_text()))
     assert named == set(RULES)
 
@@ -269,6 +269,6 @@ def test_every_rule_has_a_sentence_and_a_source() -> None:
     assert all(rule.sentence.endswith(".") and rule.source for rule in RULES.values())
 
 
-def test_messages_survive_the_wire() -> None:
+def test_messages_round_trip_through_msgpack() -> None:
     message = append(3, 1, 1, 3).message
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=AppendRequest) == message

@@ -1,4 +1,4 @@
-"""Leadership transfer beside other things: another target, a learner, a change of voters (thesis 3.10)."""
+"""Leadership transfer combined with a new target, a learner, or a voter change (thesis 3.10)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .nodes import Node, entries_of, leader, sent
 
 
 def leader_of_three(*, election_ticks: int = 10) -> Node:
-    """Node 1 leads term 1; its first entry is committed and applied, held by 1 and 2."""
+    """Return the leader of term 1, with its first entry stored on nodes 1 and 2 and applied."""
     node = leader(voters=(1, 2, 3), election_ticks=election_ticks)
     node.write()
     node.hear(node.held(2, 1))
@@ -34,7 +34,7 @@ def target_of(node: Node) -> int:
     return node.state.leadership.transfer_target
 
 
-def test_another_target_has_the_whole_time() -> None:
+def test_new_target_restarts_the_transfer_timeout() -> None:
     node = leader_of_three()
     node.do(TransferLeader(2))
     node.tick(6)
@@ -46,8 +46,8 @@ def test_another_target_has_the_whole_time() -> None:
     assert target_of(node) == 0
 
 
-def test_whoever_is_chosen_votes() -> None:
-    """The learner's log is the longest; the voters' are as long as each other, and 3 was heard."""
+def test_automatic_target_is_a_voter() -> None:
+    """The learner has the longest log. The voters' logs are equally long, and node 3 has responded."""
     config = Config(node_id=1, voters=(1, 2, 3), learners=(4,), pre_vote=False, check_quorum=False)
     node = Node(restart(config, HardState(1), entries_of([1])))
     node.time_out()
@@ -58,8 +58,8 @@ def test_whoever_is_chosen_votes() -> None:
     assert target_of(node) in (2, 3)
 
 
-def test_a_target_that_is_removed_meanwhile_is_let_go() -> None:
-    """The removal was proposed first; once it counts, nobody waits for that target."""
+def test_removing_the_target_aborts_the_transfer() -> None:
+    """The removal was proposed before the transfer, and aborts it when it is applied."""
     node = leader_of_three()
     node.do(ProposeConfChange(ConfChange((Change(ChangeKind.REMOVE, 3),))), TransferLeader(3))
     assert node.do(Propose((b"a",))).dropped == (b"a",)
@@ -70,7 +70,7 @@ def test_a_target_that_is_removed_meanwhile_is_let_go() -> None:
     assert node.do(Propose((b"a",))).dropped == ()
 
 
-def test_a_target_is_told_once_it_holds_the_whole_log() -> None:
+def test_timeout_now_is_sent_once_the_target_is_up_to_date() -> None:
     node = leader_of_three()
     node.do(Propose((b"a",)))
     assert not sent(node.do(TransferLeader(2)), TimeoutNow)

@@ -1,4 +1,4 @@
-"""Machines of users as tests need them, and a member's state that has some."""
+"""Example state machines, and helpers that apply calls to them."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ __all__ = ["Account", "Bank", "BankOfVersion2", "announce", "answer", "ask", "ca
 
 
 class Account(msgspec.Struct):
-    """What somebody has."""
+    """A bank account."""
 
     balance: int = 0
     notes: list[str] = []
 
 
 class Bank(StateMachine):
-    """Accounts by name, and how much there is in all."""
+    """Accounts by name, and their total balance."""
 
     total: int = 0
     accounts: dict[str, Account]
@@ -31,7 +31,7 @@ class Bank(StateMachine):
 
     @command
     def deposit(self, name: str, amount: int = 1) -> int:
-        """Put money into an account; what it has then."""
+        """Deposit money and return the new balance."""
         account = self.accounts.setdefault(name, Account())
         account.balance += amount
         self.total += amount
@@ -48,29 +48,29 @@ class Bank(StateMachine):
 
     @command
     def flag(self, name: str) -> set[str]:
-        """Remember a name."""
+        """Add a name to the flags."""
         self.flags.add(name)
         return self.flags
 
     @query
     def names(self) -> list[str]:
-        """Whose accounts there are, the oldest first."""
+        """Return the account names, oldest first."""
         return list(self.accounts)
 
     @query
     def steal(self, name: str) -> int:
-        """A query that is none."""
+        """An invalid query that modifies the state."""
         self.accounts[name] = Account(0)
         return 0
 
 
 class BankOfVersion2(Bank, name="bank", version=2):
-    """Counts in cents from now on."""
+    """Version 2 counts in cents."""
 
     cents: bool = False
 
     def upgrade(self, version: int) -> None:
-        """From whole coins to cents."""
+        """Convert balances from whole coins to cents."""
         assert version == 2
         self.cents = True
         self.total *= 100
@@ -79,7 +79,7 @@ class BankOfVersion2(Bank, name="bank", version=2):
 
     @command
     def deposit(self, name: str, cents: int) -> int:  # type: ignore[override]
-        """Put cents into an account."""
+        """Deposit cents."""
         account = self.accounts.setdefault(name, Account())
         account.balance += cents
         self.total += cents
@@ -91,7 +91,7 @@ class BankOfVersion2(Bank, name="bank", version=2):
 
 
 def member_with(*machines: type[StateMachine], members: int = 1) -> Machine:
-    """A member's state with so many members, of which 1 has said what it has."""
+    """Return the state of a cluster of ``members`` members, of which member 1 has announced ``machines``."""
     machine = Machine([definition_of(one) for one in machines])
     machine.members.load([MemberView(number, f"n{number}", ()) for number in range(1, members + 1)], [])
     announce(machine, 1)
@@ -104,7 +104,7 @@ def apply(machine: Machine, kind: Command, payload: bytes) -> ApplyResult:
 
 
 def announce(machine: Machine, member_id: int, versions: dict[str, int] | None = None) -> None:
-    """Have a member say what it has; None: what this one has."""
+    """Apply a member's announcement; None announces the local state machines."""
     said = rpc.MachinesOfMember(
         member_id=member_id, versions=machine.custom.having() if versions is None else versions
     )
@@ -112,13 +112,13 @@ def announce(machine: Machine, member_id: int, versions: dict[str, int] | None =
 
 
 def ask(name: str, arguments: str = "") -> rpc.CallRequest:
-    """A call to ``machine.method``."""
+    """Build a request for ``machine.method``."""
     machine, _, method = name.partition(".")
     return rpc.CallRequest(machine=machine, method=method, arguments=arguments)
 
 
 def many(*calls: rpc.CallRequest) -> rpc.CallManyRequest:
-    """These as one request, in their order."""
+    """Combine calls into one batch request, in order."""
     return rpc.CallManyRequest(
         calls=[
             rpc.Calls(machine=one.machine, method=one.method, arguments=[one.arguments], version=one.version)
@@ -135,6 +135,6 @@ def call(machine: Machine, name: str, arguments: str = "", version: int = 1) -> 
 
 
 def answer(outcome: ApplyResult) -> str:
-    """The JSON of a call that went well."""
+    """Return the JSON result of a successful call."""
     assert outcome.error is None, outcome.error
     return rpc.CallResponse.FromString(outcome.body).result

@@ -1,4 +1,4 @@
-"""What a class may look like, and the sentence that says what to write instead."""
+"""Validation of state machine classes, and the fixes that its errors suggest."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tercet.core.statemachine.definition import definition_of
 from .ledger import Bank
 
 
-def test_a_machine_is_an_ordinary_class_in_a_test_of_its_user() -> None:
+def test_state_machine_works_standalone() -> None:
     bank, other = Bank(), Bank()
     assert bank.deposit("ann", 5) == 5
     assert (bank.total, bank.names(), other.total, other.names()) == (5, ["ann"], 0, [])
 
 
-def test_names_follow_the_class_unless_one_is_given() -> None:
+def test_name_defaults_to_snake_case_class_name() -> None:
     class JobQueue(StateMachine): ...
 
     class Other(StateMachine, name="jobs-2", version=3): ...
@@ -109,18 +109,18 @@ def the_name_of_a_class() -> None:
 
 @pytest.mark.parametrize(("write", "said"), [
     (an_async_query, "Slow.read: a query cannot be async or yield.* write a plain def"),
-    (a_field_without_a_value, "Bare.value needs a value to begin with: value: int = ..."),
-    (a_shared_dict, r"Shared.jobs would be shared by all.* jobs: dict\[...\]"),
-    (a_name_with_a_space, "'my jobs' is no name for a state machine"),
-    (a_version_of_zero, "Odd: versions are whole numbers from 1, got 0"),
+    (a_field_without_a_value, "Bare.value needs an initial value: value: int = ..."),
+    (a_shared_dict, r"Shared.jobs is a mutable class variable.* jobs: dict\[...\]"),
+    (a_name_with_a_space, "'my jobs' is not a valid state machine name"),
+    (a_version_of_zero, "Odd: version must be a positive integer, got 0"),
     (a_lock_in_the_state, "Locked.lock cannot be replicated"),
-    (an_answer_with_pairs_as_keys, "Hall.plan: its answer cannot be sent as JSON: .* use a list of pairs"),
-    (an_argument_with_pairs_as_keys, "Hall.fill: its arguments cannot be sent as JSON: keys of a dict"),
-    (any_number_of_arguments, r"Open.add: \*numbers: .* cannot be sent: name each argument"),
-    (an_init, "Begun has an __init__ .* give fields their first value in the class"),
+    (an_answer_with_pairs_as_keys, "Hall.plan: its result cannot be sent as JSON: .* use a list of pairs"),
+    (an_argument_with_pairs_as_keys, "Hall.fill: its arguments cannot be sent as JSON: dict keys must be"),
+    (any_number_of_arguments, r"Open.add: the parameter \*numbers: .* is not supported: name each argument"),
+    (an_init, "Begun has an __init__ .* set initial values in the class"),
     (a_dataclass, "Record has an __init__ .*@dataclass"),
-    (the_name_of_a_class, "need a class made from tercet.StateMachine.* got 'counter.py:Counter'"),
+    (the_name_of_a_class, "expected a subclass of tercet.StateMachine, got 'counter.py:Counter'"),
 ])  # fmt: skip
-def test_a_mistake_is_told_with_the_way_out(write: Callable[[], Any], said: str) -> None:
+def test_invalid_class_error_suggests_fix(write: Callable[[], Any], said: str) -> None:
     with pytest.raises((TypeError, ValueError), match=said):
         write()

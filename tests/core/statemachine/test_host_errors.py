@@ -69,19 +69,19 @@ class Fragile(StateMachine):
 
 @pytest.mark.parametrize("method", ["fail", "convert"])
 @pytest.mark.parametrize("how", list(FAILURES)[:-1])
-def test_an_error_of_the_host_stops_the_member(method: str, how: str) -> None:
+def test_host_error_stops_member(method: str, how: str) -> None:
     with pytest.raises(CannotApply, match=f"entry 2: Fragile.{method} of the state machine fragile .* {how}"):
         call(member_with(Fragile), f"fragile.{method}", json.dumps([how]))
 
 
-def test_an_error_of_the_host_in_a_batch_stops_the_member() -> None:
+def test_host_error_in_batch_stops_member() -> None:
     machine = member_with(Fragile)
     batch = machine.custom.together(many(ask("fragile.fail", '["MemoryError"]')))
     with pytest.raises(CannotApply, match="MemoryError"):
         apply(machine, Command.MACHINE_CALL, batch.SerializeToString())
 
 
-def test_an_error_of_the_host_in_a_query_only_fails_the_query() -> None:
+def test_host_error_in_query_only_fails_query() -> None:
     with pytest.raises(RpcError, match="MemoryError"):
         member_with(Fragile).query_custom(ask("fragile.look", '["MemoryError"]'))
 
@@ -95,7 +95,7 @@ def _time_out(number: int, frame: object) -> None:
     (_time_out, CannotApply),
     (signal.default_int_handler, KeyboardInterrupt),
 ])  # fmt: skip
-def test_an_exception_of_a_signal_handler_is_no_result(handler: Any, raised: type[BaseException]) -> None:
+def test_signal_handler_exception_is_not_a_result(handler: Any, raised: type[BaseException]) -> None:
     before = signal.signal(signal.SIGUSR1, handler)
     try:
         with pytest.raises(raised):

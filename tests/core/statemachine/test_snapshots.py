@@ -1,4 +1,4 @@
-"""What users' machines hold goes with a snapshot in etcd's form, and comes back."""
+"""User state machines round-trip through etcd-format snapshots."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from .ledger import Bank, answer, ask, call, member_with
 
 
 def saved(machine: Machine) -> Import:
-    """A snapshot file of a machine without keys."""
+    """Return a snapshot of a state without keys."""
     return written(Export(encode_state(state_of(machine), lambda: ())))
 
 
 def written(export: Export) -> Import:
-    """The file, to be read."""
+    """Run an export and open the result."""
     for _ in export.measure():
         pass
     data = b"".join(export.chunks(4096))
     return Import(lambda offset, length: data[offset : offset + length], len(data))
 
 
-def test_a_restored_cluster_goes_on_with_the_state() -> None:
+def test_restored_cluster_keeps_state() -> None:
     machine = member_with(Bank)
     for name in ("bob", "ann"):
         call(machine, "bank.deposit", f'["{name}", 5]')
@@ -39,8 +39,8 @@ def test_a_restored_cluster_goes_on_with_the_state() -> None:
     assert b'["bob","ann"]' in fresh.query_custom(ask("bank.names"))
 
 
-def test_what_a_restored_cluster_adds_replaces_nothing() -> None:
-    """Its log begins anew, so entries get numbers that the old cluster's had."""
+def test_insertions_after_restore_overwrite_nothing() -> None:
+    """The restored log starts over, so new entries reuse the old cluster's indexes."""
     machine = member_with(Bank)
     for name in ("bob", "ann", "cid"):
         call(machine, "bank.deposit", f'["{name}", 5]')

@@ -1,4 +1,4 @@
-"""A large dict of the state behaves as any dict does, order included, whatever is done to it in one call."""
+"""A dict field behaves like a built-in dict, including order, under any sequence of operations."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def table(rows: dict[bytes, bytes]) -> Table[int, list[int]]:
 
 
 @given(CALLS, st.booleans())
-def test_a_table_is_a_dict(calls: list[list[tuple[str, int, int]]], restart: bool) -> None:
+def test_table_matches_dict_model(calls: list[list[tuple[str, int, int]]], restart: bool) -> None:
     rows: dict[bytes, bytes] = {}
     found, model = table(rows), dict[int, list[int]]()
     for index, steps in enumerate(calls, 1):
@@ -49,7 +49,7 @@ def test_a_table_is_a_dict(calls: list[list[tuple[str, int, int]]], restart: boo
         found.forget()
 
 
-def test_a_call_that_fails_leaves_everything_as_it_was() -> None:
+def test_discarding_changes_restores_table() -> None:
     rows: dict[bytes, bytes] = {}
     found = table(rows)
     found.update({1: [1], 2: [2]})
@@ -62,7 +62,7 @@ def test_a_call_that_fails_leaves_everything_as_it_was() -> None:
     assert dict(found) == {1: [1], 2: [2]} and list(found) == [1, 2]
 
 
-def test_changing_it_while_going_through_it_is_the_error_that_it_is_for_a_dict() -> None:
+def test_mutation_during_iteration_raises_like_dict() -> None:
     found = table({})
     found[1] = []
     with pytest.raises(RuntimeError, match="changed size during iteration"):

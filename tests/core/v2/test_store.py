@@ -1,4 +1,4 @@
-"""The store of API 2: what writes do, which index they take, and what remains after a restart."""
+"""The v2 store: write semantics, indexes and persistence."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def send(machine: Machine, kind: Command, request: msgspec.Struct) -> ApplyResul
 
 
 def write(machine: Machine, method: str, path: str, **rest: Any) -> str:
-    """The answer of a write, or the refusal's number and cause."""
+    """Apply a write and return its response, or its error code and cause."""
     outcome = send(machine, Command.V2_WRITE, Write(method=method, path=path, **{"now": NOW, **rest}))
     if outcome.error is not None:
         assert isinstance(outcome.error, V2Error) and outcome.error.index == machine.v2.index
@@ -33,7 +33,7 @@ def write(machine: Machine, method: str, path: str, **rest: Any) -> str:
     return event_json(machine.v2.events[-1]).decode()
 
 
-def test_a_node_that_is_set_again_is_another_one_and_one_that_is_updated_the_same() -> None:
+def test_set_resets_created_index_and_update_keeps_it() -> None:
     machine = Machine()
     write(machine, "PUT", "/a", value="1")
     assert '"modifiedIndex":2,"createdIndex":2}' in write(machine, "PUT", "/a", value="2")
@@ -57,7 +57,7 @@ def test_a_node_that_is_set_again_is_another_one_and_one_that_is_updated_the_sam
     ({"method": "DELETE", "path": "/d", "dir": True}, "108 /d"),
     ({"method": "PUT", "path": "/d", "value": "1", "prev_exist": True}, "102 /d"),
 ])  # fmt: skip
-def test_a_refused_write_changes_nothing(asked: dict[str, Any], refusal: str) -> None:
+def test_rejected_write_changes_nothing(asked: dict[str, Any], refusal: str) -> None:
     machine = Machine()
     write(machine, "PUT", "/d/f", value="1")
     before = machine.v2.dump()
@@ -65,7 +65,7 @@ def test_a_refused_write_changes_nothing(asked: dict[str, Any], refusal: str) ->
     assert machine.v2.dump() == before
 
 
-def test_what_expires_is_what_was_counted() -> None:
+def test_expiry_skips_refreshed_and_missing_nodes() -> None:
     machine = Machine()
     write(machine, "PUT", "/a", ttl=5)
     write(machine, "PUT", "/b", ttl=5)
@@ -76,13 +76,13 @@ def test_what_expires_is_what_was_counted() -> None:
     assert machine.v2.events[-1].action == "expire" and machine.v2.index == 4
 
 
-def test_members_take_an_index_each_time_they_say_something() -> None:
+def test_cluster_version_entry_advances_index() -> None:
     machine = Machine()
     machine.apply(Entry(1, 1, encode_command(Command.CLUSTER_VERSION, 0, 0, b"")))
     assert machine.v2.index == 1
 
 
-def test_a_machine_made_of_rows_or_of_a_snapshot_is_the_same() -> None:
+def test_store_is_equal_after_loading_rows_or_snapshot() -> None:
     machine, rows = Machine(), dict[tuple[str, bytes], bytes | None]()
     for number in range(EVENTS_KEPT + 20):
         write(machine, "PUT", f"/many/{number % 7}", value=str(number), ttl=number % 3 or None)
@@ -103,7 +103,7 @@ def test_a_machine_made_of_rows_or_of_a_snapshot_is_the_same() -> None:
     assert list(again.v2.take_rows()) == []
 
 
-def test_the_past_is_a_thousand_indexes_long() -> None:
+def test_history_covers_1000_indexes() -> None:
     machine = Machine()
     for number in range(EVENTS_KEPT + 1):
         write(machine, "PUT", "/a", value=str(number))
@@ -122,17 +122,17 @@ def test_the_past_is_a_thousand_indexes_long() -> None:
     (-1, "1969-12-31T23:59:59.999999999Z"),
     (253_402_300_799 * SECOND, "9999-12-31T23:59:59Z"),
 ])  # fmt: skip
-def test_moments_as_go_writes_them(moment: int, text: str) -> None:
+def test_timestamps_match_go_format(moment: int, text: str) -> None:
     assert moment_text(moment) == text
     assert moment_from_text(text) == moment
 
 
-def test_moments_of_other_places() -> None:
+def test_timestamp_parsing_handles_offsets_and_rejects_garbage() -> None:
     assert moment_text(moment_from_text("2026-01-01T01:30:00.5+02:00")) == "2025-12-31T23:30:00.5Z"
-    with pytest.raises(ValueError, match="no moment"):
+    with pytest.raises(ValueError, match="invalid timestamp"):
         moment_from_text("yesterday")
 
 
-def test_a_begun_second_is_a_whole_one() -> None:
+def test_remaining_ttl_rounds_up() -> None:
     ends = (1, SECOND, SECOND + 1, 0, -1, -SECOND - 1)
     assert [seconds_left(end, 0) for end in ends] == [1, 1, 2, 0, 0, -1]

@@ -1,7 +1,7 @@
-"""Random and mutated sessions against the server half of HTTP/2: it must never raise, and stay bounded.
+"""Fuzz the HTTP/2 server with random and mutated sessions: it must never raise or exceed its limits.
 
-``python -m tests.core.fuzz_wire SEED COUNT`` runs as many streams of bytes as asked for; a stream is a
-function of its seed, which is named when something goes wrong.
+``python -m tests.core.wire.fuzz_wire SEED COUNT`` runs COUNT sessions. Each is determined by its seed, which
+a failure reports.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _LIMITS = Http2Limits(max_queued_bytes=1 << 20, max_buffered_bytes=1 << 20, max_
 
 
 def _session(rng: random.Random) -> list[bytes]:
-    """A session that is mostly valid, as its pieces."""
+    """Generate the frames of a mostly valid session."""
     encoder = Encoder()
     pieces = [PREFACE, settings_frame(((4, rng.choice([0, 1, 100, 65535, 1 << 20])),))]
     stream_id = 1
@@ -74,12 +74,12 @@ def _mutate(rng: random.Random, pieces: list[bytes]) -> bytes:
 
 
 def session_bytes(rng: random.Random) -> bytes:
-    """A mostly valid session in which at most some frames were tampered with."""
+    """Generate a mostly valid session in which some frames may be mutated."""
     return _mutate(rng, _session(rng))
 
 
 def one_stream(seed: int) -> bool:
-    """Run one stream of bytes; whether the connection survived it."""
+    """Run one session and return whether the connection stayed open."""
     rng = random.Random(seed)
     kind = rng.randrange(10)
     if kind == 0:
@@ -126,7 +126,7 @@ def one_stream(seed: int) -> bool:
 
 
 def check_output(data: bytes) -> None:
-    """What the server writes is whole frames of legal size."""
+    """Check that the server's output consists of complete, valid frames."""
     position = 0
     while position < len(data):
         high, low, kind, _, stream_id = FRAME.unpack_from(data, position)
@@ -137,7 +137,7 @@ def check_output(data: bytes) -> None:
 
 
 def check_books(server: ServerConnection) -> None:
-    """The sums that bound the memory are the sums of their parts."""
+    """Check that the memory counters equal the sums over the streams."""
     streams = list(server.streams.values())
     assert server.queued_bytes == sum(getattr(s, "queued", 0) for s in streams)
     held = 0
@@ -152,17 +152,17 @@ def check_books(server: ServerConnection) -> None:
 
 
 def fuzz(seed: int, count: int) -> int:
-    """Run ``count`` streams; how many connections survived.
+    """Run ``count`` sessions and return how many connections stayed open.
 
     Raises:
-        AssertionError: a stream broke a promise; names its seed.
+        AssertionError: a session violated an invariant; the message has its seed.
     """
     survived = 0
     for number in range(seed, seed + count):
         try:
             survived += one_stream(number)
         except Exception as error:
-            raise AssertionError(f"stream {number} broke the server") from error
+            raise AssertionError(f"the session with seed {number} failed") from error
     return survived
 
 

@@ -1,4 +1,4 @@
-"""Frames by hand: what the tests of the HTTP/2 side write, and how they read what the server wrote."""
+"""Helpers for HTTP/2 tests: build raw frames and parse the server's output."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def frame(kind: int, flags: int = 0, stream_id: int = 0, payload: bytes = b"") -
 
 
 def fields(path: str = PUT, *more: tuple[str, str], **replace: str) -> list[tuple[str, str]]:
-    """The header fields of a request; ``replace`` takes method, scheme, content_type."""
+    """Return the header fields of a request; ``replace`` overrides method, scheme or content_type."""
     base = [
         (":method", replace.get("method", "POST")),
         (":scheme", replace.get("scheme", "http")),
@@ -65,7 +65,7 @@ def split_frames(data: bytes) -> list[Frame]:
 
 
 class Client:
-    """A client made of frames, wired to a ``ServerConnection``."""
+    """A frame-level client connected to a ``ServerConnection``."""
 
     def __init__(self, limits: Http2Limits | None = None, *, hello: bool = True) -> None:
         self.dirty: list[Any] = []
@@ -81,7 +81,7 @@ class Client:
         return self.server.receive(data, self.now)
 
     def frames(self) -> list[Frame]:
-        """What the server wrote since the last time."""
+        """Return the frames that the server wrote since the last call."""
         self.dirty.clear()
         return split_frames(self.server.take_output())
 
@@ -98,7 +98,7 @@ class Client:
         return self.headers(stream_id, path=path) + frame(DATA, 0x1, stream_id, frame_message(message))
 
     def answer(self, frames: list[Frame], stream_id: int) -> tuple[dict[str, str], bytes, dict[str, str]]:
-        """Header fields, DATA bytes and trailers of one stream."""
+        """Return the header fields, DATA bytes and trailers of one stream."""
         heads: list[dict[str, str]] = []
         data = b""
         for one in frames:

@@ -13,7 +13,7 @@ from tercet.core.wire.grpc import MessageReader, frame_message, parse_timeout, p
 
 
 @given(st.lists(st.binary(max_size=50), max_size=6), st.lists(st.integers(1, 20), min_size=1, max_size=40))
-def test_messages_survive_any_cutting(messages: list[bytes], cuts: list[int]) -> None:
+def test_reader_reassembles_messages_from_any_split(messages: list[bytes], cuts: list[int]) -> None:
     data = b"".join(map(frame_message, messages))
     reader = MessageReader(1000, "")
     found = []
@@ -36,7 +36,7 @@ def test_messages_survive_any_cutting(messages: list[bytes], cuts: list[int]) ->
         (b"\0\0\0\3\xe9", "", 8, "grpc: received message larger than max (1001 vs. 1000)"),
     ],
 )
-def test_a_message_is_refused_by_its_prefix(prefix: bytes, encoding: str, code: int, text: str) -> None:
+def test_reader_rejects_invalid_prefix(prefix: bytes, encoding: str, code: int, text: str) -> None:
     with pytest.raises(RpcError) as caught:
         MessageReader(1000, encoding).feed(prefix)
     assert (caught.value.code, caught.value.message) == (code, text)
@@ -46,18 +46,18 @@ def test_a_message_is_refused_by_its_prefix(prefix: bytes, encoding: str, code: 
     ("text", "seconds"),
     [("1H", 3600), ("2M", 120), ("3S", 3), ("4999m", 4.999), ("5u", 5e-6), ("99999999n", 0.099999999)],
 )
-def test_a_timeout_is_read_in_its_unit(text: str, seconds: float) -> None:
+def test_parse_timeout_converts_units(text: str, seconds: float) -> None:
     assert parse_timeout(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", ["", "S", "1", "1s", "-1S", "123456789S", "1.5S", "٣S", " 1S"])
-def test_a_malformed_timeout_is_refused(text: str) -> None:
+def test_parse_timeout_rejects_malformed_value(text: str) -> None:
     with pytest.raises(ValueError, match="grpc-timeout"):
         parse_timeout(text)
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
-def test_a_status_text_survives_percent_coding(text: str) -> None:
+def test_percent_encoding_round_trips(text: str) -> None:
     encoded = percent_encode(text)
     assert all(0x20 <= byte <= 0x7E for byte in encoded)
     assert unquote(encoded.decode("ascii")) == text

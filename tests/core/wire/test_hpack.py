@@ -1,4 +1,4 @@
-"""Our HPACK decoder and encoder against the ``hpack`` package."""
+"""The HPACK decoder and encoder, compared with the ``hpack`` package."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ _VALUES = st.sampled_from([b"", b"POST", b"4999m", b"a" * 200]) | st.binary(max_
 _FIELDS = st.lists(st.tuples(_NAMES, _VALUES, st.booleans()), max_size=8)
 
 
-def test_the_static_table_is_the_packages() -> None:
+def test_static_table_matches_hpack_package() -> None:
     assert STATIC == HeaderTable.STATIC_TABLE
     assert STATIC_PLACES == HeaderTable.STATIC_TABLE_MAPPING
 
 
 @given(st.lists(st.tuples(_FIELDS, st.booleans(), st.sampled_from([None, 0, 64, 1000, 4096])), max_size=8))
-def test_blocks_of_the_package_decode_to_their_fields(
+def test_decoder_reads_blocks_from_hpack_package(
     blocks: list[tuple[list[tuple[bytes, bytes, bool]], bool, int | None]],
 ) -> None:
     encoder = Encoder()
@@ -46,7 +46,7 @@ def test_blocks_of_the_package_decode_to_their_fields(
 @example([b"\x82\xbf"])
 @example([b"\x40\x01a\x01b\xbe", b"\xbe", b"\x20\xbe"])
 @settings(max_examples=500)
-def test_any_bytes_are_decoded_or_refused_as_the_package_does(blocks: list[bytes]) -> None:
+def test_decoder_agrees_with_hpack_package_on_arbitrary_bytes(blocks: list[bytes]) -> None:
     ours = HeaderDecoder(4096, 1 << 20)
     theirs = Decoder()
     for block in blocks:
@@ -65,7 +65,7 @@ def test_any_bytes_are_decoded_or_refused_as_the_package_does(blocks: list[bytes
 
 @given(st.binary(max_size=30))
 @settings(max_examples=500)
-def test_huffman_strings_are_decoded_or_refused_as_the_package_does(text: bytes) -> None:
+def test_huffman_decoder_agrees_with_hpack_package_on_arbitrary_bytes(text: bytes) -> None:
     try:
         expected = package_huffman(text)
     except HPACKError:
@@ -76,13 +76,13 @@ def test_huffman_strings_are_decoded_or_refused_as_the_package_does(text: bytes)
 
 
 @given(st.binary(max_size=100))
-def test_huffman_strings_survive_the_round_trip(text: bytes) -> None:
+def test_huffman_round_trips(text: bytes) -> None:
     encoded = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH).encode(text)
     assert decode_huffman(encoded) == text
 
 
 @given(st.lists(st.tuples(_NAMES, _VALUES), max_size=8))
-def test_plain_blocks_decode_anywhere_and_leave_no_trace(fields: list[tuple[bytes, bytes]]) -> None:
+def test_plain_encoding_does_not_touch_dynamic_table(fields: list[tuple[bytes, bytes]]) -> None:
     decoder = Decoder()
     block = encode_plain(fields)
     for _ in range(2):
@@ -90,14 +90,14 @@ def test_plain_blocks_decode_anywhere_and_leave_no_trace(fields: list[tuple[byte
     assert not decoder.header_table.dynamic_entries
 
 
-def test_a_block_that_changes_the_table_says_so() -> None:
+def test_decoder_reports_dynamic_table_changes() -> None:
     decoder = HeaderDecoder()
     for block, changed in [(b"\x82", False), (b"\x40\x01a\x01b", True), (b"\xbe", False), (b"\x20", True)]:
         decoder.decode(block)
         assert decoder.changed is changed
 
 
-def test_a_bomb_of_references_stops_at_the_limit() -> None:
+def test_hpack_bomb_hits_header_list_limit() -> None:
     decoder = HeaderDecoder(4096, 65536)
     decoder.decode(b"\x40\x01a\x7f\xa1\x1e" + b"v" * 4000)
     with pytest.raises(HeaderListTooLarge):
@@ -117,6 +117,6 @@ def test_a_bomb_of_references_stops_at_the_limit() -> None:
     ],
     ids=["index 0", "long integer", "no name", "short name", "table too large", "late update", "Huffman EOS"],
 )
-def test_a_malformed_block_is_refused(block: bytes) -> None:
+def test_decoder_rejects_malformed_block(block: bytes) -> None:
     with pytest.raises(HpackError):
         HeaderDecoder().decode(block)

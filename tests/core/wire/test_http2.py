@@ -1,4 +1,4 @@
-"""How a server connection behaves: cutting of the input, order of answers, windows, deadlines, draining."""
+"""The server connection: input splitting, response order, flow control, deadlines and draining."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _play(data: bytes, size: int) -> tuple[list[tuple[object, ...]], bytes, str]
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_how_the_input_is_cut_changes_nothing(seed: int) -> None:
+def test_input_splitting_does_not_affect_events_or_output(seed: int) -> None:
     rng = random.Random(seed)
     data = fuzz_wire.session_bytes(rng)
     whole = _play(data, len(data))
@@ -76,9 +76,9 @@ def test_how_the_input_is_cut_changes_nothing(seed: int) -> None:
     assert _play(data, rng.randrange(2, 200)) == whole
 
 
-def test_a_repeated_block_means_something_else_once_the_table_has_changed() -> None:
+def test_block_cache_is_invalidated_when_dynamic_table_changes() -> None:
     client = Client()
-    path = b"\x44" + bytes((len(PUT),)) + PUT.encode()  # literals into the table
+    path = b"\x44" + bytes((len(PUT),)) + PUT.encode()  # literals with indexing
     first = b"\x83\x86" + path + b"\x5f\x10application/grpc"
     block = b"\x83\x86\xbf\xbe"  # the same fields by their indices
     body = frame_message(b"")
@@ -90,7 +90,7 @@ def test_a_repeated_block_means_something_else_once_the_table_has_changed() -> N
         assert _unary(ask(stream_id, fine)).path == PUT
     assert _unary(ask(7, block + b"\x40\x01x\x01y")).metadata == {"x": "y"}
     client.frames()
-    assert ask(9, block) == []  # the indices name content-type and x by now: there is no :path
+    assert ask(9, block) == []  # the indices now refer to content-type and x, so :path is missing
     assert [f.code for f in client.frames() if f.kind == RST] == [ErrorCode.PROTOCOL_ERROR]
 
 
@@ -102,13 +102,13 @@ def test_a_repeated_block_means_something_else_once_the_table_has_changed() -> N
         (b"\0\0\0\0\2one", b"on"),
     ],
 )
-def test_of_a_unary_request_only_the_first_message_counts(body: bytes, message: bytes) -> None:
+def test_unary_request_uses_only_first_message(body: bytes, message: bytes) -> None:
     client = Client()
     client.send(client.request(1) + client.request(3))
     assert _unary(client.send(client.headers(5) + frame(DATA, 1, 5, body))).message == message
 
 
-def test_a_compressed_message_is_refused_however_often_the_head_was_seen() -> None:
+def test_compressed_message_is_rejected_with_cached_head() -> None:
     client = Client()
     client.send(client.request(1) + client.request(3))
     assert client.send(client.headers(5) + frame(DATA, 1, 5, b"\1" + frame_message(b"zip")[1:])) == []
@@ -116,7 +116,7 @@ def test_a_compressed_message_is_refused_however_often_the_head_was_seen() -> No
     assert 5 not in client.server.streams
 
 
-def test_small_answers_use_up_the_window_to_the_byte() -> None:
+def test_small_responses_fill_window_exactly() -> None:
     client = Client()
     sent = 0
     for number in range(700):
@@ -126,7 +126,7 @@ def test_small_answers_use_up_the_window_to_the_byte() -> None:
     assert client.server.queued_bytes == 70_000 - 65535
 
 
-def test_an_answer_is_three_frames_and_marks_the_connection_dirty_once() -> None:
+def test_response_is_three_frames_and_marks_connection_dirty_once() -> None:
     client = Client()
     requests = client.send(client.request(1, b"a") + client.request(3, b"b"))
     client.dirty.clear()
@@ -148,7 +148,7 @@ def test_an_answer_is_three_frames_and_marks_the_connection_dirty_once() -> None
     assert trailers["grpc-status"] == "0"
 
 
-def test_answers_leave_as_the_windows_open_and_in_turn() -> None:
+def test_blocked_responses_are_sent_round_robin_as_window_opens() -> None:
     client = Client()
     client.send(settings_frame(((4, 2**31 - 1),)))
     for request in client.send(client.request(1) + client.request(3)):
@@ -168,7 +168,7 @@ def test_answers_leave_as_the_windows_open_and_in_turn() -> None:
     assert client.server.queued_bytes == 0
 
 
-def test_a_long_answer_in_parts_leaves_a_burst_at_a_time_however_wide_the_windows_are() -> None:
+def test_large_response_is_sent_in_bursts_despite_wide_windows() -> None:
     client = Client()
     client.send(settings_frame(((4, 2**31 - 1),)) + window(0, 2**31 - 1 - 65535))
     parts = [bytes([number]) * 700_000 for number in range(5)]
@@ -186,8 +186,8 @@ def test_a_long_answer_in_parts_leaves_a_burst_at_a_time_however_wide_the_window
     assert client.server.queued_bytes == 0
 
 
-def test_an_answer_that_a_window_of_its_own_lets_go_ends_once() -> None:
-    """It was held back for the next burst, and the client opens its window before that."""
+def test_deferred_response_ends_once_after_stream_window_update() -> None:
+    """The response is deferred to the next burst, and the client opens its window before that."""
     client = Client()
     client.send(settings_frame(((4, 1 << 20),)) + window(0, 1 << 20))
     _unary(client.send(client.request(1))).reply(bytes(300_000))
@@ -199,7 +199,7 @@ def test_an_answer_that_a_window_of_its_own_lets_go_ends_once() -> None:
     assert (len(data), trailers["grpc-status"]) == (300_005, "0")
 
 
-def test_a_held_back_answer_lets_others_have_the_next_burst() -> None:
+def test_deferred_response_shares_next_burst_with_other_streams() -> None:
     client = Client()
     client.send(settings_frame(((4, 2**31 - 1),)) + window(0, 2**31 - 1 - 65535))
     for request in client.send(client.request(1) + client.request(3)):
@@ -210,7 +210,7 @@ def test_a_held_back_answer_lets_others_have_the_next_burst() -> None:
     assert 3 in {f.stream_id for f in client.frames() if f.kind == DATA}
 
 
-def test_one_answer_of_any_size_may_wait_and_others_beside_it() -> None:
+def test_queue_limit_excludes_largest_response() -> None:
     client = Client(Http2Limits(max_queued_bytes=100_000))
     for number, size in enumerate((900_000, 90_000, 20_000)):
         _unary(client.send(client.request(2 * number + 1))).reply(bytes(size))
@@ -219,7 +219,7 @@ def test_one_answer_of_any_size_may_wait_and_others_beside_it() -> None:
     assert client.server.closed
 
 
-def test_a_starved_stream_hears_when_it_may_send_again() -> None:
+def test_starved_stream_gets_writable_event() -> None:
     client = Client()
     stream = _stream(client.send(client.headers(1, path=WATCH)))
     assert client.server.send_message(stream, bytes(70_000)) == 70_005 - 65535
@@ -230,7 +230,7 @@ def test_a_starved_stream_hears_when_it_may_send_again() -> None:
     assert not stream.queued
 
 
-def test_a_smaller_initial_window_may_make_a_streams_window_negative() -> None:
+def test_smaller_initial_window_can_make_stream_window_negative() -> None:
     client = Client()
     request = _unary(client.send(client.request(1)))
     client.send(settings_frame(((4, 0),)))
@@ -244,7 +244,7 @@ def test_a_smaller_initial_window_may_make_a_streams_window_negative() -> None:
     assert [f.kind for f in frames] == [DATA, HEADERS, 4]
 
 
-def test_a_client_without_a_header_table_is_told_so_once() -> None:
+def test_zero_table_size_is_signaled_once() -> None:
     client = Client()
     client.send(settings_frame(((1, 0),)))
     client.decoder.max_allowed_table_size = 0
@@ -255,7 +255,7 @@ def test_a_client_without_a_header_table_is_told_so_once() -> None:
     assert client.answer(frames, 3)[1] == frame_message(b"ok")
 
 
-def test_a_deadline_counts_from_the_arrival_of_the_head() -> None:
+def test_deadline_starts_when_headers_arrive() -> None:
     client = Client()
     client.send(client.headers(1, more=(("grpc-timeout", "500m"),)))
     client.now += 0.4
@@ -270,7 +270,7 @@ def test_a_deadline_counts_from_the_arrival_of_the_head() -> None:
     assert client.server.next_deadline is None
 
 
-def test_windows_are_given_back_in_batches() -> None:
+def test_window_updates_are_batched() -> None:
     client = Client(Http2Limits(connection_window=100_000, stream_window=65536))
     given = []
     for number in range(40):
@@ -282,7 +282,7 @@ def test_windows_are_given_back_in_batches() -> None:
     assert 40 * 5005 - 30_005 <= total <= 40 * 5005
 
 
-def test_a_streaming_call_hears_its_messages_its_end_and_its_reset() -> None:
+def test_streaming_call_emits_message_half_close_and_reset_events() -> None:
     client = Client()
     events = client.send(
         client.headers(1, path=WATCH) + frame(DATA, 1, 1, frame_message(b"a") + frame_message(b"b"))
@@ -298,7 +298,7 @@ def test_a_streaming_call_hears_its_messages_its_end_and_its_reset() -> None:
     assert client.frames() == []
 
 
-def test_a_server_that_ends_a_stream_first_stops_the_client() -> None:
+def test_server_resets_stream_that_it_finishes_first() -> None:
     client = Client()
     stream = _stream(client.send(client.headers(1, path=WATCH)))
     client.server.finish(stream, 14, "etcdserver: server stopped")
@@ -311,7 +311,7 @@ def test_a_server_that_ends_a_stream_first_stops_the_client() -> None:
     assert not [f for f in client.frames() if f.kind in (RST, GOAWAY)]
 
 
-def test_a_drain_says_goodbye_twice_and_refuses_what_comes_after() -> None:
+def test_drain_sends_two_goaways_and_rejects_later_streams() -> None:
     client = Client()
     first = _unary(client.send(client.request(1)))
     client.server.drain()
@@ -334,7 +334,7 @@ def test_a_drain_says_goodbye_twice_and_refuses_what_comes_after() -> None:
     ("header_fields", "status"),
     [(fields(method="GET"), "405"), (fields(content_type="text/html"), "415"), (fields("/x"), "200")],
 )
-def test_what_is_no_call_of_ours_is_answered_without_a_handler(
+def test_invalid_request_gets_error_without_handler(
     header_fields: list[tuple[str, str]], status: str
 ) -> None:
     client = Client()
@@ -351,14 +351,14 @@ def test_what_is_no_call_of_ours_is_answered_without_a_handler(
         ("/etcdserverpb.KV/c", "12", "unknown method c for service etcdserverpb.KV"),
     ],
 )
-def test_a_path_without_a_handler_is_refused_in_etcds_words(path: str, status: str, text: str) -> None:
+def test_unknown_path_is_rejected_with_etcd_message(path: str, status: str, text: str) -> None:
     client = Client()
     client.send(client.headers(1, path=path))
     told = client.answer(client.frames(), 1)[0]
     assert (told["grpc-status"], told["grpc-message"]) == (status, text)
 
 
-def test_a_unary_request_without_a_message_fails_alone() -> None:
+def test_unary_request_without_message_fails_only_its_stream() -> None:
     client = Client()
     assert client.send(client.headers(1, end=True) + client.headers(3) + frame(DATA, 1, 3, b"\0\0")) == []
     frames = client.frames()
@@ -367,7 +367,7 @@ def test_a_unary_request_without_a_message_fails_alone() -> None:
     _unary(client.send(client.request(5, path=PUT)))
 
 
-def test_output_before_any_input_is_the_servers_settings() -> None:
+def test_server_sends_settings_before_any_input() -> None:
     server = ServerConnection(Http2Limits(), ROUTES, [])
     first = split_frames(server.take_output())[0]
     assert (first.kind, first.flags) == (4, 0)

@@ -1,4 +1,4 @@
-"""Every flood of RFC 9113's security section meets a bound, and honest load does not."""
+"""Every flood in RFC 9113's security section hits a limit, and legitimate load does not."""
 
 from __future__ import annotations
 
@@ -98,9 +98,9 @@ FLOODS: list[tuple[str, Flood]] = [
     ("streams beyond the limit", _refused_streams),
     ("requests for unknown methods", _unknown_methods),
     ("PING", _repeat(frame(PING, 0, 0, bytes(8)))),
-    ("PING answers", _repeat(frame(PING, 1, 0, bytes(8)))),
+    ("PING acks", _repeat(frame(PING, 1, 0, bytes(8)))),
     ("SETTINGS", _repeat(settings_frame(((4, 65535),)))),
-    ("SETTINGS answers", _repeat(frame(SETTINGS, 1))),
+    ("SETTINGS acks", _repeat(frame(SETTINGS, 1))),
     ("a frame full of settings", _repeat(settings_frame(((255, 0),) * 100), 1)),
     ("PRIORITY", _repeat(frame(PRIORITY, 0, 1, b"\0\0\0\3\7"))),
     ("GOAWAY", _repeat(frame(GOAWAY, 0, 0, bytes(8)))),
@@ -108,7 +108,7 @@ FLOODS: list[tuple[str, Flood]] = [
     ("empty DATA", _empty_data),
     ("DATA of padding", _padding_only),
     ("CONTINUATION", _continuations),
-    ("a block without end", _long_block),
+    ("endless header block", _long_block),
     ("a header bomb", _header_bomb),
     ("WINDOW_UPDATE on the connection", _repeat(window(0, 1))),
     ("WINDOW_UPDATE on a stream", _tiny_windows),
@@ -116,7 +116,7 @@ FLOODS: list[tuple[str, Flood]] = [
 
 
 @pytest.mark.parametrize("flood", [pytest.param(f, id=n) for n, f in FLOODS])
-def test_a_flood_ends_the_connection_with_little_output(flood: Flood) -> None:
+def test_flood_closes_connection_with_bounded_output(flood: Flood) -> None:
     client = Client()
     written = 0
     for data in flood(client):
@@ -130,7 +130,7 @@ def test_a_flood_ends_the_connection_with_little_output(flood: Flood) -> None:
     assert written < 500_000
 
 
-def test_the_fourth_fast_ping_without_a_stream_is_one_too_many() -> None:
+def test_fourth_early_ping_without_streams_closes_connection() -> None:
     client = Client()
     for _ in range(3):
         client.send(frame(PING, 0, 0, b"12345678"))
@@ -141,7 +141,7 @@ def test_the_fourth_fast_ping_without_a_stream_is_one_too_many() -> None:
     assert (last.code, last.payload[8:]) == (CALM, b"too_many_pings")
 
 
-def test_pings_at_a_decent_pace_while_a_stream_is_open_go_on_forever() -> None:
+def test_pings_at_minimum_interval_are_allowed_with_open_stream() -> None:
     client = Client()
     client.send(client.headers(1, path=WATCH))
     for _ in range(1000):
@@ -150,7 +150,7 @@ def test_pings_at_a_decent_pace_while_a_stream_is_open_go_on_forever() -> None:
     assert not client.server.closed
 
 
-def test_pings_between_answers_are_forgiven() -> None:
+def test_responses_reset_ping_strikes() -> None:
     client = Client()
     for number in range(1000):
         (request,) = client.send(client.request(2 * number + 1))
@@ -160,7 +160,7 @@ def test_pings_between_answers_are_forgiven() -> None:
     assert not client.server.closed
 
 
-def test_a_client_that_cancels_many_and_uses_more_goes_on() -> None:
+def test_cancellations_are_allowed_when_matched_by_responses() -> None:
     client = Client()
     for number in range(20_000):
         stream_id = 2 * number + 1
@@ -174,7 +174,7 @@ def test_a_client_that_cancels_many_and_uses_more_goes_on() -> None:
     assert not client.server.closed
 
 
-def test_answers_behind_closed_windows_are_bounded() -> None:
+def test_responses_blocked_by_flow_control_are_bounded() -> None:
     client = Client(Http2Limits(max_queued_bytes=1_000_000))
     client.send(settings_frame(((4, 0),)))
     for number in range(1000):
@@ -189,7 +189,7 @@ def test_answers_behind_closed_windows_are_bounded() -> None:
     assert client.frames()[-1].code == CALM
 
 
-def test_unfinished_messages_are_bounded_over_all_streams() -> None:
+def test_incomplete_messages_are_bounded_across_streams() -> None:
     client = Client(Http2Limits(max_buffered_bytes=200_000))
     started = frame_message(bytes(50_000))[:16000]
     for stream_id in range(1, 101, 2):
@@ -200,7 +200,7 @@ def test_unfinished_messages_are_bounded_over_all_streams() -> None:
     assert client.frames()[-1].code == CALM
 
 
-def test_messages_that_no_handler_takes_close_the_window_of_their_stream_alone() -> None:
+def test_unconsumed_messages_block_only_their_stream() -> None:
     client = Client(Http2Limits(stream_window=65535))
     client.send(client.headers(1, path=WATCH))
     message = frame_message(bytes(16000))
@@ -218,7 +218,7 @@ def test_messages_that_no_handler_takes_close_the_window_of_their_stream_alone()
     assert isinstance(client.send(client.request(3, path=PUT))[-1], UnaryRequest)
 
 
-def test_a_bucket_refills_with_time_and_with_work_but_never_over() -> None:
+def test_token_bucket_refills_by_time_and_work_up_to_burst() -> None:
     bucket = TokenBucket(2, 1.0, 0.5)
     assert [bucket.take(0.0, 0) for _ in range(3)] == [True, True, False]
     assert bucket.take(2.0, 0)

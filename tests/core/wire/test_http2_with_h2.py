@@ -1,4 +1,4 @@
-"""The server half against the ``h2`` package as client: any interleaving, cutting, window and padding."""
+"""The server against an ``h2`` client, with arbitrary interleaving, splitting, windows and padding."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from .http2_tools import PUT, ROUTES, WATCH, fields
 
 @dataclass
 class Call:
-    """One call of the client and what is left to send of it."""
+    """One client call and its unsent data."""
 
     streaming: bool
     messages: list[bytes]
-    answers: list[bytes]  # what the server shall answer; a unary call's first one
+    answers: list[bytes]  # the server's responses; a unary call has one
     code: int
     data: bytes = b""
     small_cuts: int = 4
@@ -59,7 +59,7 @@ _CALL = st.builds(
 
 
 class Harness:
-    """Both ends, with the bytes between them cut at will."""
+    """A client and a server whose byte streams are split at arbitrary points."""
 
     def __init__(self, calls: list[Call], choose: st.DataObject, window: int, table: int) -> None:
         self.draw = choose.draw
@@ -117,7 +117,7 @@ class Harness:
                     call = self.calls[event.stream.stream_id]
                     for answer in call.answers:
                         self.server.send_message(event.stream, answer)
-                    self.server.finish(event.stream, call.code, "told so: 50 %" if call.code else "")
+                    self.server.finish(event.stream, call.code, "failed at 50 %" if call.code else "")
                 else:
                     assert not isinstance(event, StreamReset)
 
@@ -127,7 +127,7 @@ class Harness:
             request = self.waiting.pop(index)
             call = self.calls[request.stream_id]
             if call.code:
-                request.fail(call.code, "told so: 50 %")
+                request.fail(call.code, "failed at 50 %")
             else:
                 request.reply(call.answers[0])
 
@@ -154,7 +154,7 @@ class Harness:
         for _ in range(150):
             moves = [i for i, c in self.calls.items() if not c.started or c.data]
             if moves:
-                # h2 wants streams opened in order: the first that has not started may start
+                # h2 requires streams to be opened in order
                 first = next((i for i in moves if not self.calls[i].started), None)
                 ready = [i for i in moves if self.calls[i].started or i == first]
                 stream_id = self.draw(st.sampled_from(ready))
@@ -169,7 +169,7 @@ class Harness:
             self.to_client()
             if all(call.ended for call in self.calls.values()):
                 return
-        raise AssertionError("the calls did not end")
+        raise AssertionError("the calls did not finish")
 
 
 @given(
@@ -179,7 +179,7 @@ class Harness:
     st.data(),
 )
 @settings(max_examples=150, deadline=None)
-def test_every_call_is_answered_as_its_handler_said(
+def test_h2_client_receives_every_handler_response(
     calls: list[Call], window: int, table: int, choose: st.DataObject
 ) -> None:
     harness = Harness(calls, choose, window, table)
@@ -187,7 +187,7 @@ def test_every_call_is_answered_as_its_handler_said(
     for stream_id, call in harness.calls.items():
         assert harness.got[stream_id] == call.messages
         assert call.status["grpc-status"] == str(call.code)
-        assert call.status.get("grpc-message", "") == ("told so: 50 %25" if call.code else "")
+        assert call.status.get("grpc-message", "") == ("failed at 50 %25" if call.code else "")
         expected = [] if call.code and not call.streaming else call.answers
         assert MessageReader(1 << 20, "").feed(call.received) == expected
     assert not harness.server.streams

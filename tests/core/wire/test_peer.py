@@ -1,4 +1,4 @@
-"""Peer frames: what is encoded comes back, and nothing else comes through."""
+"""Peer frames round-trip, and invalid input is rejected."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ frames = st.one_of(
 
 
 @given(st.lists(frames, max_size=6), st.data())
-def test_frames_come_back_however_their_bytes_are_cut(sent: list[Frame], data: st.DataObject) -> None:
+def test_frames_round_trip_with_any_split(sent: list[Frame], data: st.DataObject) -> None:
     stream = b"".join(encode(frame) for frame in sent)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=5)))
     decoder = FrameDecoder(FRAME_BYTES_MAX)
@@ -77,7 +77,7 @@ def test_frames_come_back_however_their_bytes_are_cut(sent: list[Frame], data: s
 
 
 @given(frames, st.integers(0), st.integers(1, 255))
-def test_a_changed_byte_is_never_taken_for_another_frame(sent: Frame, spot: int, change: int) -> None:
+def test_corrupt_byte_never_yields_a_frame(sent: Frame, spot: int, change: int) -> None:
     stream = bytearray(encode(sent))
     stream[spot % len(stream)] ^= change
     decoder = FrameDecoder(FRAME_BYTES_MAX)
@@ -89,8 +89,8 @@ def test_a_changed_byte_is_never_taken_for_another_frame(sent: Frame, spot: int,
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=12))
-def test_a_batch_is_cut_into_frames_that_the_other_end_accepts(sizes: list[int]) -> None:
-    small = 1 << 16  # in place of 4 MiB, which only takes longer
+def test_large_batch_is_split_into_frames_within_limit(sizes: list[int]) -> None:
+    small = 1 << 16  # smaller than the real 4 MiB, for speed
     sent: list[Message] = [
         ProposeRequest(sender=1, to=2, term=1, entries=(bytes(size * small // 4),)) for size in sizes
     ]
@@ -99,6 +99,6 @@ def test_a_batch_is_cut_into_frames_that_the_other_end_accepts(sizes: list[int])
     assert [message for frame in received if isinstance(frame, Batch) for message in frame.messages] == sent
 
 
-def test_a_strangers_first_frame_may_not_be_long() -> None:
-    with pytest.raises(PeerProtocolError, match="at most 1024 are allowed"):
+def test_oversized_handshake_frame_is_rejected() -> None:
+    with pytest.raises(PeerProtocolError, match="exceeds the limit of 1024"):
         FrameDecoder().feed(encode(HelloReject("x" * 2000)))

@@ -1,4 +1,4 @@
-"""Users, roles and what they may do."""
+"""Golden cases for users, roles and permissions."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__: list[str] = []
 
 @group(env=PATIENT)
 def m3_auth(r):
-    """Users and roles before auth is enabled; then who may do what."""
+    """Manage users and roles with auth disabled, then check authorization with auth enabled."""
     c = r.ctl
     for f in FMT:
         c("user-list-empty-" + f, f"user list -w {f}")

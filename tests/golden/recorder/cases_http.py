@@ -1,4 +1,4 @@
-"""The JSON gateway and the pages beside it, and bodies that cannot be read."""
+"""Golden cases for the JSON gateway, the other HTTP endpoints and malformed request bodies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__: list[str] = []
 
 @group()
 def m3_http(r):
-    """The JSON gateway's services that the other groups do not call."""
+    """Call the JSON gateway services that the other groups do not cover."""
     v = r.v3
     v("put", "kv/put", {"key": b("a"), "value": b("1")})
     v("put-prev", "kv/put", {"key": b("a"), "value": b("2"), "prev_kv": True})
@@ -140,7 +140,7 @@ def m3_http(r):
     r.http("cors", "OPTIONS", "/v3/kv/range", headers={"Origin": "http://example.com"})
 
 
-#: Bodies that are not JSON, or not of the message.
+#: Bodies that are invalid JSON, do not match the message type, or are edge cases of the parser.
 BAD_BODIES = (
     "", " ", "{", "{ ", "}", "[", "[1,", '{"key"', '{"key":', '{"key":"YQ=="', '{"key":"YQ==",', '{"key":"YQ',
     '{"key" "YQ=="}', '{"key"}', '{key:"YQ=="}', "{'key':'YQ=='}", '{"key":"YQ==",}', '{"key":"YQ=="]',
@@ -163,7 +163,7 @@ BAD_BODIES = (
 
 @group()
 def m3_corrupt(r):
-    """While data is held for corrupt: what goes on, and how an administrator ends it who has to log in first."""
+    """Record which requests work during a CORRUPT alarm, and how root logs in and disarms it."""
     v = r.v3
     v("put", "kv/put", {"key": b("a"), "value": b("1")})
     v("grant", "lease/grant", {"TTL": 1000, "ID": "7"})
@@ -192,6 +192,6 @@ def m3_corrupt(r):
 
 @group()
 def m3_json(r):
-    """What the JSON gateway says about bodies that it cannot read."""
+    """Record the JSON gateway's responses to malformed bodies."""
     for i, body in enumerate(BAD_BODIES):
         r.v3(f"body-{i:03}", "kv/range", body)

@@ -1,4 +1,4 @@
-"""Keys, transactions and leases, in every format and spelling."""
+"""Golden cases for keys, transactions and leases, in every output format and argument syntax."""
 
 from __future__ import annotations
 
@@ -182,7 +182,7 @@ def m3_kv(r):
     c("hashkv-negative", "endpoint hashkv --rev=-1")
     c("alarm-list", "alarm list")
     c("alarm-disarm", "alarm disarm")
-    for f in ("json", "table", "protobuf"):  # etcdctl has no fields for alarms
+    for f in ("json", "table", "protobuf"):  # etcdctl has no `fields` format for alarms
         c("alarm-list-" + f, f"alarm list -w {f}")
         c("alarm-disarm-" + f, f"alarm disarm -w {f}")
     c("alarm-list-args", "alarm list x")

@@ -1,4 +1,4 @@
-"""Servers with quotas, limits, several members, TLS."""
+"""Golden cases for quotas, request limits, multi-member clusters and TLS."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__: list[str] = []
 
 @group(flags=["--quota-backend-bytes=1"])
 def m3_quota(r):
-    """There is no room from the start: what is refused, what is not, and how the alarm is told."""
+    """Start with an exhausted quota; record which requests fail and how the alarm is reported."""
     c = r.ctl
     c("put", "put k v")
     c("put-again", "put k v2")
@@ -24,7 +24,7 @@ def m3_quota(r):
     c("lease-grant", "lease grant 100")
     c("lease-list", "lease list")
     for f in FMT:
-        if f != "fields":  # which etcdctl does not have for alarms
+        if f != "fields":  # etcdctl has no `fields` format for alarms
             c("alarm-list-" + f, f"alarm list -w {f}")
     c("status", "endpoint status", norm=["status"])
     c("status-json", "endpoint status -w json", norm=["status"])
@@ -49,7 +49,7 @@ def m3_quota(r):
 
 @group(flags=["--max-txn-ops=2", "--max-request-bytes=1000"])
 def m3_limits(r):
-    """Smaller limits than usual."""
+    """Run with reduced transaction and request size limits."""
     c = r.ctl
     c("put-fits", ["put", "k", "v" * 900])
     c("put-too-large", ["put", "k", "v" * 1100])
@@ -68,7 +68,7 @@ def m3_limits(r):
 
 @group(nodes=3, flags=CALM)
 def m3_cluster(r):
-    """Three members, asked in other ways."""
+    """Send requests to different members of a three-member cluster."""
     c = r.ctl
     lead(r, 1)
     r.do("put a 1")
@@ -83,7 +83,7 @@ def m3_cluster(r):
     c("lease-list-first", "lease list")
     c("lease-revoke-third", "lease revoke @L1@", eps="@EP3@")
     r.caught_up()
-    for f in ("simple", "table"):  # the others tell the compaction, which is -1 or none as it happens
+    for f in ("simple", "table"):  # other formats print the compact revision, which may be -1 or absent
         c("hashkv-all-" + f, f"endpoint hashkv -w {f}", eps="@EPS@")
     for f in FMT:
         c("health-all-" + f, f"endpoint health -w {f}", eps="@EPS@", norm=["dur", "jsonsort" if f == "json" else "sortlines"])
@@ -100,7 +100,7 @@ def m3_cluster(r):
 
 
 def certificates(r):
-    """Two authorities, and what they have signed: a server, a client, a client of the other; made anew, for a day."""
+    """Generate two CAs and the server and client certificates that they sign, valid for 1 day."""
     def openssl(*words):
         subprocess.run(["openssl", *words], cwd=r.tmp, check=True, capture_output=True)
 
@@ -118,7 +118,7 @@ def certificates(r):
 
 
 def tls_server(r, *flags):
-    """A server whose certificate the authority ``ca`` has signed."""
+    """Start a server with a certificate signed by ``ca``, and return its endpoint."""
     certificates(r)
     r.c = r.new_cluster(1, [f"--cert-file={r.tmp}/server.pem", f"--key-file={r.tmp}/server.key", *flags], r.cfg.port_base)
     r.c.start()
@@ -127,7 +127,7 @@ def tls_server(r, *flags):
 
 @group(nodes=0, slow=True)
 def m3_tls(r):
-    """A server with a certificate: whom the client trusts."""
+    """Record how the client verifies a server certificate."""
     ep = tls_server(r)
     served = ["--endpoints", ep, "--command-timeout=30s", "--dial-timeout=30s"]
     refused = ["--endpoints", ep, "--command-timeout=1500ms"]
@@ -165,7 +165,7 @@ def m3_tls(r):
 
 @group(nodes=0, slow=True)
 def m3_mutual(r):
-    """A server that asks for certificates, and takes their names for users."""
+    """Run a server that requires client certificates and uses their common names as user names."""
     ep = tls_server(r, "--client-cert-auth", f"--trusted-ca-file={r.tmp}/ca.pem")
     def c(id, who, *words, patience="30s"):
         mine = ["--cert", f"@TMP@/{who}.pem", "--key", f"@TMP@/{who}.key"] if who else []

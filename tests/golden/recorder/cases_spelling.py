@@ -1,4 +1,4 @@
-"""Odd spellings: of numbers, of empty keys, of variables, of transactions' lines, and of times that are none."""
+"""Golden cases for unusual syntax: numbers, empty keys, variables, txn lines and zero timeouts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from groups import group
 
 __all__: list[str] = []
 
-#: Only for what etcdctl runs without a time limit, and what needs no server at all.
+#: Commands to run with a zero timeout. etcdctl applies no timeout to some of them.
 NO_TIME = (
     "user list", "user get u", "user add x:y", "user grant-role u r", "user revoke-role u r", "user delete x", "role list",
     "role add q", "role get r", "role grant-permission r read k", "role revoke-permission r k", "role delete q", "lease list",
@@ -55,7 +55,7 @@ def m3_spelling(r):
 
 @group()
 def m3_variables(r):
-    """Environment variables, and what is complained of first."""
+    """Record the effect of environment variables and the precedence of errors."""
     c = r.ctl
     r.do("put k v")
     for words in ("user list", "role list", "alarm disarm", "lease list", "member list"):

@@ -1,4 +1,4 @@
-"""The command line of API 2: keys, watches, and users with their roles."""
+"""Golden cases for etcdctl's v2 commands: keys, watches, users and roles."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def m2_watch(r):
     c("exec", ["exec-watch", "--recursive", "/w", "--", "sh", "-c", "echo $ETCD_WATCH_ACTION $ETCD_WATCH_KEY $ETCD_WATCH_VALUE"],
       pokes=[("v2", ["set", "/w/e", "1"])])
     r.do2("set /w/y 1 --ttl 1")
-    c("expired", "-o json watch --after-index 9 /w/y")  # it may have happened already
+    c("expired", "-o json watch --after-index 9 /w/y")  # the key may already have expired
 
 
 KEYS = (
@@ -57,7 +57,7 @@ COMMANDS = (
 
 @group()
 def m2_keys(r):
-    """Every command for keys, and what is said about wrong words."""
+    """Run every key command, with valid and invalid arguments."""
     for number, line in enumerate(KEYS):
         r.ctl(f"{number:02} {line}", line, api=2)
     for line in TOLD:
@@ -66,7 +66,7 @@ def m2_keys(r):
 
 @group(nodes=0)
 def m2_help(r):
-    """Every help text."""
+    """Record every help text."""
     for name in COMMANDS:
         r.ctl("help " + name, name + " --help", api=2)
 
@@ -171,7 +171,7 @@ def c2_down(r):
     c("one-down-get", "get /x")
     c("one-down-set", "set /x 2")
     r.c.stop(1)
-    time.sleep(3)  # the leader notices that it is alone
+    time.sleep(3)  # wait for the leader to notice that it lost its quorum
     c("majority-down-health", "cluster-health", norm=["sortlines"], eps="@EP1@")
     c("majority-down-get", "--no-sync get /x")
     c("majority-down-get-quorum", "--no-sync get -q /x")

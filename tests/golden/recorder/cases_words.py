@@ -1,4 +1,4 @@
-"""What the command line says about itself, about odd spellings, and about watches."""
+"""Golden cases for etcdctl's help texts, argument parsing and watch command."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ COMMANDS = (
 
 @group(nodes=0)
 def m3_help(r):
-    """Every help text, by the flag and by the command, and what is wrong with a command line."""
+    """Record every help text (`--help` and `help`) and the usage errors."""
     c = r.ctl
     for name in COMMANDS:
         c("flag-" + name.replace(" ", "-"), name + " --help")
@@ -109,7 +109,7 @@ def m3_misc(r):
     c = r.ctl
     r.do("put x y")
     down = ["--endpoints", "127.0.0.1:1", "--command-timeout=600ms", "--dial-timeout=500ms"]
-    # (etcdctl waits for ever with lease list, timetolive and keep-alive, txn, and what lists users and roles)
+    # Omitted because etcdctl hangs: lease list, timetolive and keep-alive, txn, user list and role list.
     for name in ("get x", "put x y", "del x", "compaction 1", "lease grant 5", "lease revoke 1",
                  "member list", "member remove 1",
                  "member add n --peer-urls=http://127.0.0.1:9", "member update 1 --peer-urls=http://127.0.0.1:9",

@@ -1,4 +1,4 @@
-"""Cases that are command lines: what was asked, what was printed, how it ended."""
+"""Record etcdctl cases: the command line, its output and its exit status."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ __all__ = ["Commands", "brief"]
 
 
 def brief(s):
-    """Long texts (limit tests) are described, not kept; the cases have them."""
+    """Abbreviate a very long text, as used by the limit tests. The case definition has the full text."""
     return s if len(s) <= 20000 else f"<{len(s)} characters: {s[:20]!r}...{s[-20:]!r}>"
 
 
 def names(pokes):
-    """What was done meanwhile, as it is recorded."""
+    """Return the concurrent actions in their recorded form."""
     return [k if isinstance(k, (str, list, tuple)) else "call" for k in pokes]
 
 
 class Commands:
-    """The part of a runner that runs etcdctl."""
+    """Runner mixin that runs etcdctl."""
 
     def base_env(self, api, env, eps):
         e = {"PATH": os.environ.get("PATH", ""), "HOME": self.tmp, "ETCDCTL_API": str(api), **self.g.env}
@@ -43,7 +43,7 @@ class Commands:
 
     def ctl(self, id, args, stdin=None, env=None, timeout=60, norm=(), api=3, eps=None, record=True,
             pokes=None, warm=1.0, settle=0.8, sig=signal.SIGINT, note=None, volatile=(), chunks=None, cap=0):
-        """Run a command, in the end interrupted when ``pokes`` or ``chunks`` are given, and record it."""
+        """Run and record a command. With ``pokes`` or ``chunks``, interrupt it after they are done."""
         args = shlex.split(args) if isinstance(args, str) else args
         process = subprocess.Popen(
             shlex.split(self.cfg.etcdctl if api == 3 else self.cfg.etcdctl2) + self.sub(args),
@@ -86,14 +86,14 @@ class Commands:
         return rec
 
     def do(self, args, **kw):
-        """Run a command that is no case."""
+        """Run a setup command without recording it as a case."""
         return self.ctl("-", args, record=False, **kw)
 
     def do2(self, args, **kw):
         return self.do(args, api=2, **kw)
 
     def poke(self, k):
-        """One of the things that are done while a command runs: a call, a pause, or another command."""
+        """Perform one action while a command runs: a call, a pause, an HTTP request or another command."""
         if callable(k):
             return k()
         if isinstance(k, (int, float)):
@@ -107,11 +107,11 @@ class Commands:
                        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=60)
 
     def settled(self, process, seconds):
-        """Wait so long, and until a program (None: a request of our own) and all servers have come to rest."""
+        """Wait ``seconds``, and then until the servers and ``process`` (unless None) are idle."""
         wait_until_quiet(process.pid if process else None, self.server_pids(), seconds)
 
     def aside(self, args):
-        """Start a command that goes on while others run; it has come as far as it can."""
+        """Start a background command and wait until it is idle."""
         process = subprocess.Popen(
             [*shlex.split(self.cfg.etcdctl), *shlex.split(args)], env=self.base_env(3, None, None), cwd=self.tmp,
             stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
@@ -120,7 +120,7 @@ class Commands:
         return process
 
     def _watched(self, process, text, chunks, pokes, warm, settle, sig, timeout):
-        """Feed a program that goes on for ever, do the other things, and end it."""
+        """Feed input to a long-running command, perform the concurrent actions, and interrupt it."""
         out, err, killed = bytearray(), bytearray(), None
 
         def read(file, into):
@@ -153,7 +153,7 @@ class Commands:
         return bytes(out), bytes(err), killed
 
     def _outputs(self, rec, args, out, err, norm):
-        """Put both outputs into the record; returns the errors as they were."""
+        """Store the normalized stdout and stderr in the record, and return the raw stderr."""
         if out and any(a in ("protobuf", "--write-out=protobuf") for a in args):
             rec["stdout_b64"] = base64.b64encode(out).decode()
             self.norm(rec, "stdout", pb_text(out), tuple(norm) + ("pb",))
@@ -178,7 +178,7 @@ def write(process, text):
 
 
 def waited_for(process, text, timeout):
-    """Both outputs of a program that ends by itself; of one that does not, until it was interrupted."""
+    """Return stdout, stderr and the name of the signal sent after a timeout, or None."""
     try:
         return (*process.communicate(text.encode() if text is not None else None, timeout), None)
     except subprocess.TimeoutExpired:

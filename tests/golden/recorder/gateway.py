@@ -1,4 +1,4 @@
-"""Cases that are HTTP requests: status, the headers that count, body."""
+"""Record HTTP cases: the status, the relevant headers and the body."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ KEEP = {"content-type", "x-etcd-index", "x-etcd-cluster-id", "x-raft-index", "x-
 
 
 class Gateway:
-    """The part of a runner that asks by HTTP."""
+    """Runner mixin that sends HTTP requests."""
 
     def http(self, id, method, path, body=None, headers=None, norm=(), lines=None, pokes=None, timeout=30, warm=0.7,
              settle=0.8, record=True, ep=None, note=None, volatile=(), cap=0):
-        """Make a request and record it; with ``lines``, read that many of a body that goes on."""
+        """Send and record a request. With ``lines``, read only that many lines of a streaming body."""
         is_json = not isinstance(body, str) and body is not None
         text = json.dumps(self.sub(body)) if is_json else self.sub(body)
         sent = self._headers(headers, path, body, is_json)
@@ -83,7 +83,7 @@ class Gateway:
         if pokes is not None:
             thread = threading.Thread(target=go, daemon=True)
             thread.start()
-            if lines is not None:   # the first tells that the stream is there
+            if lines is not None:   # the first line confirms that the stream is open
                 until(lambda: "body" in res or not thread.is_alive())
             self.settled(None, warm)
             for k in pokes:
@@ -96,7 +96,7 @@ class Gateway:
         return res
 
     def _kept(self, res):
-        """The headers that are compared, with placeholders."""
+        """Return the normalized headers that are compared."""
         found = {}
         for k, v in res.get("headers", []):
             name = k.lower()
@@ -125,7 +125,7 @@ def read_lines(response, lines, res):
 
 
 def described(method, path, headers, body, text, is_json):
-    """The request, and how curl would make it."""
+    """Describe the request, including an equivalent curl command."""
     shown = json.dumps(body) if is_json else body
     kept = None
     if body is not None:

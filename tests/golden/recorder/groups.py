@@ -1,4 +1,4 @@
-"""The groups of cases: each is one function that gets a runner, and one fresh server or cluster."""
+"""Registry of case groups. A group is a function that gets a runner with a fresh server or cluster."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ class Group:
         self.slow, self.spawns, self.ids, self.env = slow, spawns, ids, dict(env)
 
 GROUPS = []
-#: The first leader stays, however long a disk or the machine stands still.
+#: A long election timeout keeps the first leader in place when the disk or the host stalls.
 CALM = ("--election-timeout=5000",)
-#: A login is part of dialling, for which etcdctl has two seconds: passwords are hashed slowly, on purpose.
+#: etcdctl logs in within its 2 s dial timeout, and password hashing is deliberately slow.
 PATIENT = {"ETCDCTL_DIAL_TIMEOUT": "30s"}
 def group(nodes=1, flags=(), slow=False, spawns=False, ids=True, env=()):
     def deco(fn):

@@ -1,4 +1,4 @@
-"""Placeholders for what differs from run to run: ids, ports, times, sizes; and orders that nobody promises."""
+"""Normalize output: replace IDs, ports, times and sizes with placeholders, and sort unordered results."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Norm:
         if n:
             self.add("%016x" % n, ph)
             self.add("%x" % n, ph)
-            self.add("%16x" % n, ph)  # as etcdctl prints it: a short one is padded with spaces
+            self.add("%16x" % n, ph)  # etcdctl pads short IDs with spaces
             self.add("%d" % n, ph)
 
     def lease(self, n):
@@ -34,12 +34,12 @@ class Norm:
         self.add_id(n, f"<LEASE_ID_{self.nlease}>")
         return self.nlease
 
-    #: Sixteen random bits, the first cleared, before forty-eight of time and count: one cluster in 128 has leases of
-    #: fourteen digits or fewer.
+    #: A lease ID has 16 random bits (the first cleared) and 48 bits of time and counter, so in 1 cluster of
+    #: 128 it has 14 digits or fewer.
     LEASE = "([0-9a-f]{12,16})"
 
     def scan(self, text):
-        """Register lease ids seen in any known spelling."""
+        """Register the lease IDs that occur in ``text`` in any known format."""
         got = []
         for pat, base in ((rf"lease {self.LEASE}\b", 16), (r'"(?:ID|lease_id|id)"\s?:\s?"?(\d{15,20})"?', 10),
                           (r'"(?:lease|Lease)"\s?:\s?"?(\d{15,20})"?', 10), (rf"/{self.LEASE}\b", 16),
@@ -64,7 +64,7 @@ class Norm:
 
     @staticmethod
     def pattern(token):
-        """What finds a token: an id not inside another word, a padded one behind the space that parts words."""
+        """Return a regex for a token. An ID must be a whole word, and a padded ID must follow a space."""
         before = r"(?<= )" if token[0] == " " else r"(?<![0-9a-zA-Z])"
         return before + re.escape(token) + r"(?![0-9a-zA-Z])" if re.fullmatch(r" *[0-9a-f]+", token) else re.escape(token)
 
@@ -104,12 +104,12 @@ class Norm:
                 (r"Git SHA: .*", "Git SHA: <SHA>"), (r"Go Version: .*", "Go Version: <GO>")],
         "port": [(r"127\.0\.0\.1:\d{4,5}->", "127.0.0.1:<PORT>->")],
         "time": [(r"\d{4}[-/]\d\d[-/]\d\d[ T]\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:?\d\d)?", "<TIME>")],
-        # who gives up first, the client after 5 s or the server after its own time, is a race
+        # The client's 5 s timeout races with the server's timeout.
         "deadline": [(r"rpc error: code = (?:Unknown|DeadlineExceeded) desc = context deadline exceeded", "<TIMED_OUT>"),
                      (r"etcdserver: request timed out(?:, possibly due to (?:previous leader failure|connection lost))?", "<TIMED_OUT>"),
                      (r"context deadline exceeded", "<TIMED_OUT>")],
         "revs": [(r'("(?:revision|Revision)" ?: ?"?)\d+', r"\1<REV>")],
-        # what a Go program says that dies in two goroutines at once
+        # The output varies when two goroutines panic concurrently.
         "panic": [(r"^panic: [\s\S]*", "<PANIC>\n")],
         "num": [(r"\b\d+(?:\.\d+)?\b", "<N>")],
     }
@@ -148,7 +148,7 @@ class Norm:
                 s, n = re.subn(p, r, s, flags=re.M)
                 if n:
                     used.update(re.findall(r"<[A-Z_]+>", r))
-        if "uniq" in opts:         # a client that asks again after 500 ms is told twice
+        if "uniq" in opts:         # a client that retries after 500 ms gets duplicate responses
             used.add("uniq")
             s = re.sub(r"^(.+\n)\1+", r"\1", s, flags=re.M)
         if "sortlines" in opts:
@@ -181,7 +181,7 @@ class Norm:
         return s, used
 
 def quote_ph(s):
-    """Placeholders that stand for numbers are not JSON: quote them."""
+    """Quote the placeholders for numbers, so that the text is valid JSON."""
     return re.sub(r'(?<=[:\[,])(<[A-Za-z_0-9]+>)(?=[,}\]])', r'"\1"', s)
 
 def shape(x):

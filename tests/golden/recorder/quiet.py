@@ -1,8 +1,8 @@
-"""When nobody has anything left to do: a program that goes on for ever, and the servers that it talks to.
+"""Detect when a long-running client and its servers are idle.
 
-How long that takes is the machine's business, so it is not a pause of some length. A thread that wants the
-processor or the disk is seen as such by the kernel, however long it has to wait for it; when none is, several
-times in a row, and the program's use of the processor stands still, whatever could happen has happened.
+A fixed delay would depend on the speed of the host. Instead, this module polls ``/proc``, which shows a
+thread as runnable or in disk wait however long it has to wait. The processes are idle when, for several
+consecutive samples, no thread is in either state and the client's CPU time does not increase.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MOST_SECONDS = 60.0
 
 
 def until(condition, seconds=MOST_SECONDS):
-    """Ask until the answer is true; whether it ever was."""
+    """Poll until ``condition`` is true. Return False on timeout."""
     end = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > end:
@@ -29,12 +29,12 @@ def until(condition, seconds=MOST_SECONDS):
 
 
 def wait_until_quiet(program, servers, at_least=0.0):
-    """Wait so long at least, and then until the program and the servers are at rest.
+    """Sleep for a minimum time, and then wait until the client and the servers are idle.
 
     Args:
-        program: The process id of what is waited for, children included; None: the servers alone.
-        servers: Process ids. They tick all the time, so that only what they want now counts.
-        at_least: In seconds.
+        program: The client's process ID, or None to wait only for the servers. Children are included.
+        servers: The servers' process IDs. Their CPU time is ignored, because they tick continuously.
+        at_least: The minimum time in seconds.
     """
     time.sleep(at_least)
     calm, spent = 0, -1
@@ -50,11 +50,11 @@ def wait_until_quiet(program, servers, at_least=0.0):
 
 
 def _glimpse(pid):
-    """Whether a thread of a process or of its children wants something, and the ticks that all have used."""
+    """Return whether any thread in a process tree is busy, and the tree's total CPU ticks."""
     wants, spent = False, 0
     try:
         threads = os.listdir(f"/proc/{pid}/task")
-    except OSError:  # it has ended
+    except OSError:  # the process has exited
         return False, 0
     for thread in threads:
         folder = Path(f"/proc/{pid}/task/{thread}")

@@ -1,4 +1,4 @@
-"""One group being played: its servers, its variables, and the records it makes."""
+"""The state of one running group: its servers, variables and records."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["Runner"]
 
 
 class Runner(Commands, Gateway):
-    """What a group's function gets: ``ctl`` and ``http`` make cases, ``do`` prepares them."""
+    """The argument of a group function. ``ctl`` and ``http`` record cases, and ``do`` runs setup steps."""
 
     def __init__(self, cfg, group, out):
         self.cfg, self.g, self.out = cfg, group, out
@@ -26,7 +26,7 @@ class Runner(Commands, Gateway):
         self.vars = {"TMP": self.tmp}
         self.setup = []
         self.clusters = []
-        self.programs = []     # command lines that were started
+        self.programs = []     # client processes that were started
 
     def begin(self):
         g = self.g
@@ -58,7 +58,7 @@ class Runner(Commands, Gateway):
         return [process.pid for cluster in self.clusters for process in cluster.procs.values()]
 
     def caught_up(self):
-        """Every member has applied what was acknowledged: each reads through the leader once."""
+        """Wait until every member has applied all acknowledged writes, using a linearizable read on each."""
         for ep in self.eps:
             simple_http(ep, "POST", "/v3/kv/range", '{"key":"AA=="}', timeout=30)
 
@@ -111,7 +111,7 @@ class Runner(Commands, Gateway):
             for i, p in list(c.procs.items()):
                 if p.poll() is not None:
                     full["server_died"] = p.returncode
-                    print(f"   !! {full['id']}: server {i + 1} exited by itself with {p.returncode}", flush=True)
+                    print(f"   !! {full['id']}: server {i + 1} exited unexpectedly with status {p.returncode}", flush=True)
                     c.procs.pop(i)
         self.out(kind, full)
 

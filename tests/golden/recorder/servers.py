@@ -1,4 +1,4 @@
-"""A fresh server, or three: any program that takes etcd's flags."""
+"""Start and stop a fresh cluster of any program that accepts etcd's flags."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Cluster:
                 time.sleep(0.1)
 
     def tls(self):
-        """What to ask this server with; None: it speaks without TLS."""
+        """Return the TLS context for requests to this cluster, or None if it does not use TLS."""
         if not any("--auto-tls" in f or "--cert-file" in f for f in self.flags):
             return None
         context = ssl._create_unverified_context()

@@ -1,4 +1,4 @@
-"""Protobuf without a schema: any message as one line of text."""
+"""Render any protobuf message as one line of text, without a schema."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["pb_text"]
 
 
 def pb_tree(b):
-    """Schema-less decode to [(field, value)], None if it is not a message."""
+    """Decode a message to ``[(field, value)]``. Return None if the bytes are not a message."""
     i, out = 0, []
     def vi():
         nonlocal i
@@ -44,7 +44,7 @@ def pb_tree(b):
     return out
 
 def pb_text(b, top=True):
-    """Protobuf bytes -> one-line text; sub-messages are guessed (printable -> string)."""
+    """Render a message as one line. Printable bytes are treated as strings, others as submessages."""
     t = pb_tree(b)
     if t is None:
         return json.dumps(b.decode("latin-1"))

@@ -1,4 +1,4 @@
-"""``tercet_cluster``: real processes for tests, and what a test may do to them."""
+"""The ``tercet_cluster`` fixture: real processes and fault injection for tests."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ import tercet
 
 
 async def put(cluster: tercet.LocalCluster, away: str) -> int:
-    """Write through the members that are not ``away``."""
+    """Write through every member except ``away``."""
     near = [cluster.endpoint(member) for member in cluster.members if member != away]
     async with tercet.connect(*near, timeout=60) as db:
-        return await db.put("key", "value", idempotent=True)  # the member asked may have just lost its leader
+        return await db.put("key", "value", idempotent=True)  # the member may have just lost its leader
 
 
-async def test_it_serves_while_one_member_is_cut_off_paused_or_dead(
+async def test_cluster_serves_with_one_member_partitioned_paused_or_killed(
     tercet_cluster: tercet.LocalCluster,
 ) -> None:
     leader = tercet_cluster.leader
     with tercet_cluster.cut(leader):
-        while tercet_cluster.leader == leader:  # noqa: ASYNC110 - until it notices
+        while tercet_cluster.leader == leader:  # noqa: ASYNC110 - polls for the step-down
             await trio.sleep(0.1)
         await put(tercet_cluster, leader)
     with tercet_cluster.pause("n1"):
@@ -29,22 +29,22 @@ async def test_it_serves_while_one_member_is_cut_off_paused_or_dead(
         await put(tercet_cluster, "n2")
 
 
-async def test_the_next_test_finds_no_keys_and_all_members(tercet_cluster: tercet.LocalCluster) -> None:
+async def test_reused_cluster_is_empty_and_complete(tercet_cluster: tercet.LocalCluster) -> None:
     async with tercet.connect(tercet_cluster.endpoints, timeout=60) as db:
         assert not (await db.range(prefix=""))
     for member in tercet_cluster.members:
         assert tercet_cluster.endpoint(member) in tercet_cluster.endpoints
 
 
-def test_a_member_that_does_not_exist_is_named(tercet_cluster: tercet.LocalCluster) -> None:
-    with pytest.raises(ValueError, match="no member is called 'n9'; there are: n1, n2, n3"):
+def test_unknown_member_name_is_rejected(tercet_cluster: tercet.LocalCluster) -> None:
+    with pytest.raises(ValueError, match="unknown member 'n9'; choices: n1, n2, n3"):
         tercet_cluster.pause("n9")
 
 
-def test_a_member_that_ended_by_itself_is_not_overlooked() -> None:
+def test_heal_reports_a_member_that_exited_unexpectedly() -> None:
     with tercet.LocalCluster(members=1) as cluster:
         process = cluster._fleet._processes["n1"]
         process.terminate()
         process.wait()
-        with pytest.raises(RuntimeError, match="n1 has ended by itself"):
+        with pytest.raises(RuntimeError, match="n1 exited unexpectedly"):
             cluster.heal()

@@ -1,4 +1,4 @@
-"""``tercet.simulate``: it finds what is planted, makes it short, and says how to see it again."""
+"""``tercet.simulate`` finds planted bugs, shrinks them and prints a replay command."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tercet.sim.faults.catalog import Fault
 
 @settings(max_examples=5)
 @tercet.simulate(members=3, clients=2)
-async def test_fixtures_come_beside_the_world(world: tercet.SimulatedWorld, pytestconfig: object) -> None:
+async def test_simulated_test_receives_fixtures(world: tercet.SimulatedWorld, pytestconfig: object) -> None:
     assert isinstance(pytestconfig, pytest.Config)
     assert len(world.clients) == 2
 
@@ -30,7 +30,7 @@ async def test_fixtures_come_beside_the_world(world: tercet.SimulatedWorld, pyte
 @settings(max_examples=5)
 @given(pauses=st.lists(st.floats(0, 9), max_size=3))
 @tercet.simulate(clients=1, seeds=1)
-async def test_drawn_data_comes_beside_world_and_fixtures(
+async def test_simulated_test_receives_generated_data_and_fixtures(
     world: tercet.SimulatedWorld, pytestconfig: object, pauses: list[float]
 ) -> None:
     assert isinstance(pytestconfig, pytest.Config)
@@ -39,7 +39,7 @@ async def test_drawn_data_comes_beside_world_and_fixtures(
     assert world.now >= sum(pauses) - 0.001
 
 
-def test_drawn_data_is_shrunk_and_told() -> None:
+def test_generated_data_is_shrunk_and_reported() -> None:
     @settings(database=None, derandomize=True)
     @given(pauses=st.lists(st.integers(0, 9)))
     @tercet.simulate(clients=1, faults="none")
@@ -57,7 +57,7 @@ def test_drawn_data_is_shrunk_and_told() -> None:
 
 
 def planted(**options: object) -> str:
-    """What is told of a program that loses its work when it is killed."""
+    """Return the failure report for a program that loses its work when it is killed."""
 
     @settings(database=None)
     @tercet.simulate(clients=2, **options)  # type: ignore[arg-type]
@@ -77,13 +77,13 @@ def planted(**options: object) -> str:
 
 
 @pytest.mark.parametrize("options", [{}, {"seeds": 200}])
-def test_a_planted_bug_is_found_and_one_fault_is_left_of_it(options: dict[str, object]) -> None:
+def test_planted_bug_is_found_and_shrunk_to_one_fault(options: dict[str, object]) -> None:
     told = planted(faults="crash", **options)
-    assert "It takes one fault:" in told
+    assert "Fails with 1 injected fault:" in told
     assert re.search(r"--tercet-replay '\d+,(pct,)?[\w-]+@\d+\+\d+(:c[12])?(=\d+)?'", told)
 
 
-def test_faults_that_only_keep_the_order_of_tasks_are_left_out() -> None:
+def test_shrinking_removes_faults_that_only_affect_task_order() -> None:
     cut, idle = Fault(5, "power-cut", 9, ("c1",)), Fault(0, "pause", 9, ("c2",))
 
     def play(plan: TestPlan) -> SimulationResult:
@@ -96,7 +96,7 @@ def test_faults_that_only_keep_the_order_of_tasks_are_left_out() -> None:
     assert with_fewer_faults(play, play(TestPlan(7, (idle, idle, cut)))).plan == TestPlan(2, (cut,))
 
 
-def test_a_plan_is_a_text_and_back() -> None:
+def test_plan_round_trips_through_text() -> None:
     plan = TestPlan(7, (Fault(0, "partition", 900, ("a", "b")), Fault(120, "clock-rate", 400, ("c1",), -50)))
     assert str(plan) == "7,partition@0+900:a/b,clock-rate@120+400:c1=-50"
     assert read_plan(str(plan)) == plan
@@ -104,32 +104,36 @@ def test_a_plan_is_a_text_and_back() -> None:
 
 @pytest.mark.parametrize(
     ("text", "complaint"),
-    [("", "need a seed first"), ("7,pause", "need KIND@BEGIN"), ("7,paws@1:c1", "no fault is called 'paws'")],
+    [
+        ("", "must start with a seed"),
+        ("7,pause", "expected KIND@BEGIN"),
+        ("7,paws@1:c1", "unknown fault 'paws'"),
+    ],
 )
-def test_a_wrong_plan_is_explained(text: str, complaint: str) -> None:
+def test_invalid_plan_text_is_rejected(text: str, complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         read_plan(text)
 
 
-def test_wrong_use_is_explained_when_the_test_is_defined() -> None:
-    with pytest.raises(TypeError, match="needs an async function"):
+def test_invalid_arguments_are_rejected_at_decoration() -> None:
+    with pytest.raises(TypeError, match="requires an async function"):
         tercet.simulate()(lambda world: None)  # type: ignore[arg-type, return-value]
     with pytest.raises(ValueError, match="0 to 9 members"):
         tercet.simulate(members=10)
-    with pytest.raises(ValueError, match="no fault is called 'paws'"):
+    with pytest.raises(ValueError, match="unknown fault 'paws'"):
         tercet.simulate(faults="paws")
 
 
-def test_a_forgotten_await_does_not_pass() -> None:
+def test_missing_await_fails_the_test() -> None:
     @tercet.simulate(clients=1, faults="none")
     async def test(world: tercet.SimulatedWorld) -> None:
         world.run_clients(trio.sleep, 1)  # type: ignore[unused-coroutine]
 
-    with pytest.raises(AssertionError, match=r"run_clients' was never awaited: write `await` before it"):
+    with pytest.raises(AssertionError, match=r"run_clients' was never awaited: add `await` at"):
         test()
 
 
-def test_the_story_has_what_programs_log_and_where_they_wait() -> None:
+def test_timeline_shows_log_messages_and_blocked_tasks() -> None:
     async def serve() -> None:
         logging.getLogger("shop").warning("%r is open", object())
         await trio.sleep_forever()
@@ -142,13 +146,13 @@ def test_the_story_has_what_programs_log_and_where_they_wait() -> None:
 
     with pytest.raises(trio.TooSlowError) as caught:
         test()
-    story = caught.value.__notes__[-1].partition("What happened")[2].splitlines()
+    story = caught.value.__notes__[-1].partition("Timeline,")[2].splitlines()
     assert story[1].split() == ["0.000", "c1", "warning:", "<object", "object>", "is", "open"]
     assert re.fullmatch(r" +2\.000  c1  waits in serve at test_simulate\.py:\d+", story[2])
-    assert story[3] == "See it again:"
+    assert story[3] == "To reproduce:"
 
 
-def test_a_programs_error_is_named_though_a_nursery_has_wrapped_it() -> None:
+def test_timeline_names_an_error_inside_an_exception_group() -> None:
     async def fail() -> None:
         raise ValueError("no more")
 
@@ -163,10 +167,10 @@ def test_a_programs_error_is_named_though_a_nursery_has_wrapped_it() -> None:
 
     with pytest.raises(ExceptionGroup) as caught:
         test()
-    assert "work on c1 ended with ValueError: no more" in caught.value.__notes__[-1]
+    assert "work on c1 failed with ValueError: no more" in caught.value.__notes__[-1]
 
 
-def test_an_error_of_a_scope_is_shown_at_the_line_that_opened_it() -> None:
+def test_scope_error_traceback_ends_at_the_test_line() -> None:
     @tercet.simulate(clients=1, faults="none")
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect("nowhere:2379") as db, db.lock("backup"):
@@ -177,16 +181,16 @@ def test_an_error_of_a_scope_is_shown_at_the_line_that_opened_it() -> None:
     assert caught.traceback[-1].path == Path(__file__)
 
 
-def test_a_blocking_call_is_named_with_what_to_do_instead() -> None:
+def test_blocking_call_is_reported_with_an_alternative() -> None:
     @tercet.simulate(clients=1, faults="none")
     async def test(world: tercet.SimulatedWorld) -> None:
         time.sleep(1)  # noqa: ASYNC251
 
-    with pytest.raises(RuntimeError, match=r"time.sleep called from .*: it would stop every task"):
+    with pytest.raises(RuntimeError, match=r"time.sleep called from .*: it would block every task"):
         test()
 
 
-def test_state_that_outlives_a_run_is_noticed() -> None:
+def test_state_shared_between_runs_is_reported() -> None:
     runs: list[int] = []
 
     @tercet.simulate(clients=1, faults="none")
@@ -197,10 +201,10 @@ def test_state_that_outlives_a_run_is_noticed() -> None:
 
     with pytest.raises(AssertionError) as caught:
         test()
-    assert "The same plan ran differently this time" in caught.value.__notes__[-1]
+    assert "The test is nondeterministic" in caught.value.__notes__[-1]
 
 
-def test_a_replayed_fault_on_a_host_that_is_not_there_is_no_cure() -> None:
+def test_replay_rejects_a_fault_on_an_unknown_host() -> None:
     @tercet.simulate(clients=1)
     async def test(world: tercet.SimulatedWorld) -> None:
         await trio.sleep(1)
@@ -209,5 +213,5 @@ def test_a_replayed_fault_on_a_host_that_is_not_there_is_no_cure() -> None:
         test.tercet_simulation.replay = plan  # type: ignore[attr-defined]
         test()
     test.tercet_simulation.replay = "0,pause@1+1:web"  # type: ignore[attr-defined]
-    with pytest.raises(ValueError, match="pause: no host is called 'web'; there are: c1"):
+    with pytest.raises(ValueError, match="pause: unknown host 'web'; choices: c1"):
         test()

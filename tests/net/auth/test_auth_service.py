@@ -1,4 +1,4 @@
-"""The Auth service and the guard: logging in, tokens that end, answers by etcd's words."""
+"""The Auth service and the authenticator: login, token expiry and etcd's error messages."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.tls.settings import TlsSettings
 
-from ..server.service_desk import FakeCall
-from .desk import PASSWORDS, AuthDesk, with_auth_desk
+from ..server.service_harness import FakeCall
+from .harness import PASSWORDS, AuthDesk, with_auth_desk
 
 _GET = rpc.RangeRequest(key=b"a/x")
 _NOBODY = (3, "etcdserver: user name is empty")
@@ -20,7 +20,7 @@ _BAD_TOKEN = (16, "etcdserver: invalid auth token")
 _DENIED = (7, "etcdserver: permission denied")
 
 
-def test_the_right_password_gives_a_token_and_the_token_the_right_to_read() -> None:
+def test_correct_password_yields_token_that_authorizes_reads() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         letters, point, index = desk.tokens["alice"].partition(".")
         assert len(letters) == 16 and letters.isalpha() and point
@@ -37,7 +37,7 @@ def test_the_right_password_gives_a_token_and_the_token_the_right_to_read() -> N
     ("name", "password"),
     [("alice", "wrong"), ("alice", ""), ("nobody", ""), ("", ""), ("root", PASSWORDS["alice"])],
 )
-def test_a_wrong_password_and_a_wrong_name_are_refused_alike(name: str, password: str) -> None:
+def test_wrong_password_and_unknown_user_get_same_error(name: str, password: str) -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         request = rpc.AuthenticateRequest(name=name, password=password)
         call = await desk.answer("Auth/Authenticate", request)
@@ -47,7 +47,7 @@ def test_a_wrong_password_and_a_wrong_name_are_refused_alike(name: str, password
     with_auth_desk(test)
 
 
-def test_nobody_logs_in_while_authentication_is_off() -> None:
+def test_login_fails_while_auth_is_disabled() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
         request = rpc.AuthenticateRequest(name="alice", password=PASSWORDS["alice"])
@@ -57,7 +57,7 @@ def test_nobody_logs_in_while_authentication_is_off() -> None:
     with_auth_desk(test)
 
 
-def test_a_user_without_password_cannot_log_in_by_one() -> None:
+def test_no_password_user_cannot_log_in_with_password() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         request = rpc.AuthUserAddRequest(name="np", password="x")
         request.options.no_password = True
@@ -70,7 +70,7 @@ def test_a_user_without_password_cannot_log_in_by_one() -> None:
     with_auth_desk(test)
 
 
-def test_a_token_ends_when_it_was_not_used_for_its_time() -> None:
+def test_token_expires_after_idle_ttl() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         token = desk.tokens["alice"]
         for _round in range(4):
@@ -84,7 +84,7 @@ def test_a_token_ends_when_it_was_not_used_for_its_time() -> None:
     with_auth_desk(test)
 
 
-def test_the_life_of_a_token_is_an_option() -> None:
+def test_token_ttl_is_configurable() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         await desk.world.clock.sleep(4)
         assert (await desk.answer("KV/Range", _GET, token=desk.tokens["alice"])).status == _BAD_TOKEN
@@ -99,7 +99,7 @@ def test_the_life_of_a_token_is_an_option() -> None:
         ("UserDelete", rpc.AuthUserDeleteRequest(name="alice")),
     ],
 )
-def test_a_users_tokens_end_with_the_password_and_others_do_not(method: str, request_: Message) -> None:
+def test_password_change_or_deletion_revokes_only_that_users_tokens(method: str, request_: Message) -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         root = desk.tokens["root"]
         await desk.wait(f"Auth/{method}", request_, token=root)
@@ -109,7 +109,7 @@ def test_a_users_tokens_end_with_the_password_and_others_do_not(method: str, req
     with_auth_desk(test)
 
 
-def test_a_role_that_is_taken_away_is_gone_at_once_and_the_token_stays() -> None:
+def test_role_revocation_applies_immediately_to_valid_token() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         revoke = rpc.AuthUserRevokeRoleRequest(name="alice", role="a")
         await desk.wait("Auth/UserRevokeRole", revoke, token=desk.tokens["root"])
@@ -118,7 +118,7 @@ def test_a_role_that_is_taken_away_is_gone_at_once_and_the_token_stays() -> None
     with_auth_desk(test)
 
 
-def test_disabling_voids_all_tokens_and_opens_everything() -> None:
+def test_disabling_auth_revokes_tokens_and_allows_anonymous_access() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
         assert (await desk.answer("KV/Range", _GET)).status == (0, "")
@@ -129,7 +129,7 @@ def test_disabling_voids_all_tokens_and_opens_everything() -> None:
 
 
 @pytest.mark.parametrize("token", ["", "x", "abc.1", "abc.99999999", ".", "a.b.c", "ü.1"])
-def test_what_is_no_token_is_refused_for_reads_writes_and_questions(token: str) -> None:
+def test_invalid_token_is_rejected_without_proposal(token: str) -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         before = desk.member.applied_index
         for method, request in [
@@ -147,7 +147,7 @@ def test_what_is_no_token_is_refused_for_reads_writes_and_questions(token: str) 
 
 
 @pytest.mark.parametrize("field", ["token", "authorization"])
-def test_a_token_that_is_no_good_is_refused_even_while_authentication_is_off(field: str) -> None:
+def test_invalid_token_is_rejected_while_auth_is_disabled(field: str) -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
         stale = {field: desk.tokens["root"]}
@@ -177,14 +177,14 @@ def test_a_token_that_is_no_good_is_refused_even_while_authentication_is_off(fie
 
 
 @pytest.mark.parametrize("word", ["Bearer ", "bearer  ", ""])
-def test_a_token_may_come_as_http_clients_write_it(word: str) -> None:
+def test_token_may_have_bearer_prefix(word: str) -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         await desk.wait("KV/Range", _GET, authorization=word + desk.tokens["alice"])
 
     with_auth_desk(test)
 
 
-def test_nobody_gets_a_token_with_one_that_is_no_good() -> None:
+def test_login_with_invalid_token_is_rejected() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         right = rpc.AuthenticateRequest(name="alice", password=PASSWORDS["alice"])
         assert (await desk.answer("Auth/Authenticate", right, token="x.1")).status == _BAD_TOKEN
@@ -193,7 +193,7 @@ def test_nobody_gets_a_token_with_one_that_is_no_good() -> None:
     with_auth_desk(test)
 
 
-def test_a_token_that_this_member_has_not_heard_of_yet_makes_it_catch_up_first() -> None:
+def test_token_ahead_of_applied_index_triggers_read_index() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         asked: list[int] = []
         read_index = desk.member.read_index
@@ -213,7 +213,7 @@ def test_a_token_that_this_member_has_not_heard_of_yet_makes_it_catch_up_first()
     with_auth_desk(test)
 
 
-def test_proposals_are_wrapped_only_while_authentication_is_on() -> None:
+def test_proposals_carry_identity_only_while_auth_is_enabled() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         desk.member.proposed.clear()
         await desk.wait("KV/Put", rpc.PutRequest(key=b"a/x"), token=desk.tokens["alice"])
@@ -225,7 +225,7 @@ def test_proposals_are_wrapped_only_while_authentication_is_on() -> None:
     with_auth_desk(test)
 
 
-def test_a_password_changed_while_another_was_compared_gives_no_token() -> None:
+def test_password_change_during_login_yields_no_token() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         propose = desk.member.propose
         entered: list[int] = []
@@ -244,7 +244,7 @@ def test_a_password_changed_while_another_was_compared_gives_no_token() -> None:
     with_auth_desk(test)
 
 
-def test_a_certificate_names_its_user_only_where_that_is_asked_for() -> None:
+def test_certificate_identifies_user_only_with_client_cert_auth() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         for name, status in (("alice", (0, "")), ("bob", _DENIED), ("stranger", _DENIED), ("", _NOBODY)):
             for method, request in (("KV/Range", _GET), ("KV/Put", rpc.PutRequest(key=b"a/x"))):
@@ -252,7 +252,7 @@ def test_a_certificate_names_its_user_only_where_that_is_asked_for() -> None:
                 assert call.status == (status if wanted else _NOBODY)
         token = desk.tokens["alice"]
         call = _certified(desk, "KV/Range", _GET, "bob", token=token)
-        assert call.status == (0, "")  # a token goes first
+        assert call.status == (0, "")  # a token takes precedence
 
     for wanted in (True, False):
         settings = TlsSettings(client_cert_auth=wanted)

@@ -1,4 +1,4 @@
-"""Watching under authentication: checked at the start, and again whenever permissions change."""
+"""Watches are authorized at creation, and again whenever permissions change."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .desk import AuthDesk, with_auth_desk
+from .harness import AuthDesk, with_auth_desk
 
 _PREFIX = "rpc error: code = "
 
@@ -32,7 +32,7 @@ def _create(key: bytes = b"a/", end: bytes = b"a0", **options: object) -> rpc.Wa
         ("stranger", b"a/x", b"", "Unauthenticated desc = etcdserver: invalid auth token"),
     ],
 )
-def test_a_watch_begins_where_its_user_may_read(user: str, key: bytes, end: bytes, reason: str) -> None:
+def test_watch_requires_read_permission(user: str, key: bytes, end: bytes, reason: str) -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         metadata = {"token": desk.tokens.get(user, "letters.1")} if user else {}
         stream = desk.open(nursery, "Watch/Watch", window=1000, **metadata)
@@ -49,7 +49,7 @@ def test_a_watch_begins_where_its_user_may_read(user: str, key: bytes, end: byte
 
 
 @pytest.mark.parametrize("how", ["role", "permission", "user"])
-def test_a_watch_ends_before_the_first_event_that_its_user_may_not_see(how: str) -> None:
+def test_watch_is_canceled_before_first_unauthorized_event(how: str) -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         root = {"token": desk.tokens["root"]}
         stream = desk.open(nursery, "Watch/Watch", token=desk.tokens["alice"])
@@ -77,7 +77,7 @@ def test_a_watch_ends_before_the_first_event_that_its_user_may_not_see(how: str)
     with_auth_desk(test)
 
 
-def test_a_watch_outlives_its_token_and_changes_that_do_not_concern_it() -> None:
+def test_watch_survives_token_expiry_and_unrelated_auth_changes() -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch", token=desk.tokens["alice"])
         stream.request(_create())
@@ -91,7 +91,7 @@ def test_a_watch_outlives_its_token_and_changes_that_do_not_concern_it() -> None
     with_auth_desk(test)
 
 
-def test_turning_authentication_on_ends_the_watches_of_who_never_said_a_name() -> None:
+def test_enabling_auth_cancels_anonymous_watches() -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         await desk.wait("Auth/AuthDisable", rpc.AuthDisableRequest(), token=desk.tokens["root"])
         stream = desk.open(nursery, "Watch/Watch")
@@ -109,7 +109,7 @@ def test_turning_authentication_on_ends_the_watches_of_who_never_said_a_name() -
     with_auth_desk(test)
 
 
-def test_turning_authentication_off_ends_no_watch() -> None:
+def test_disabling_auth_keeps_watches() -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch", token=desk.tokens["alice"])
         stream.request(_create())

@@ -1,4 +1,4 @@
-"""Signed tokens: every algorithm, every wrong option, and tokens that must not pass."""
+"""JWT tokens: signing algorithms, invalid options and forged tokens."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tercet.net.auth.options import parse_options
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from .desk import PASSWORDS, AuthDesk, with_auth_desk
+from .harness import PASSWORDS, AuthDesk, with_auth_desk
 
 Keys = tuple[bytes, bytes]  # public, private
 
@@ -60,7 +60,7 @@ def _tokens(
 
 
 @pytest.mark.parametrize("method", ["RS256", "RS512", "PS256", "ES256", "ES384", "EdDSA", "HS256"])
-def test_what_is_signed_is_known_until_it_is_too_old(keys: dict[str, Keys], method: str) -> None:
+def test_token_is_valid_until_it_expires(keys: dict[str, Keys], method: str) -> None:
     now = [1000.0]
     tokens = _tokens(keys[method], method, lambda: now[0], ttl="90s")
     token = tokens.issue("", "", "alice", 7)
@@ -72,7 +72,7 @@ def test_what_is_signed_is_known_until_it_is_too_old(keys: dict[str, Keys], meth
     assert tokens.look_up(token[:-4] + "AAAA") is None
 
 
-def test_a_public_key_checks_and_does_not_sign(keys: dict[str, Keys]) -> None:
+def test_public_key_verifies_but_cannot_sign(keys: dict[str, Keys]) -> None:
     token = _tokens(keys["ES256"], "ES256").issue("", "", "alice", 7)
     checker = _tokens(keys["ES256"], "ES256", only="pub-key")
     assert checker.look_up(token) == Identity("alice", 7)
@@ -82,7 +82,7 @@ def test_a_public_key_checks_and_does_not_sign(keys: dict[str, Keys]) -> None:
         checker.issue("", "", "alice", 7)
 
 
-def test_tokens_of_other_keys_other_algorithms_and_none_are_refused(keys: dict[str, Keys]) -> None:
+def test_forged_and_malformed_tokens_are_rejected(keys: dict[str, Keys]) -> None:
     tokens = _tokens(keys["RS256"], "RS256")
     claims = {"username": "root", "revision": 7, "exp": 2000}
     public, private = keys["RS256"]
@@ -113,7 +113,7 @@ def test_tokens_of_other_keys_other_algorithms_and_none_are_refused(keys: dict[s
         ("jwt,sign-method=XX,priv-key=k", "signature method"),
         ("jwt,sign-method=RS256", "missing key data"),
         ("jwt,sign-method=HS256,pub-key=k", "missing key data"),
-        ("jwt,sign-method=RS256,priv-key=es", "not one for RS256"),
+        ("jwt,sign-method=RS256,priv-key=es", "key type does not match RS256"),
         ("jwt,sign-method=ES384,priv-key=es", "secp384r1"),
         ("jwt,sign-method=ES256,priv-key=es,pub-key=other", "don't match"),
         ("jwt,sign-method=ES256,priv-key=junk", "cannot be read"),
@@ -122,7 +122,7 @@ def test_tokens_of_other_keys_other_algorithms_and_none_are_refused(keys: dict[s
         ("jwt,sign-method=ES256,priv-key=es,ttl=soon", "soon"),
     ],
 )
-def test_a_wrong_option_is_refused_at_the_start(keys: dict[str, Keys], text: str, words: str) -> None:
+def test_invalid_option_is_rejected_at_startup(keys: dict[str, Keys], text: str, words: str) -> None:
     files = {"es": keys["ES256"][1], "other": keys["ES384"][0], "junk": b"junk", "k": b"secret"}
     kind, options = parse_options(text)
     assert kind == "jwt"
@@ -131,12 +131,12 @@ def test_a_wrong_option_is_refused_at_the_start(keys: dict[str, Keys], text: str
 
 
 @pytest.mark.parametrize("text", ["jwt,x", "jwt,a=b=c", "jwt,a=1,a=2", "simple,"])
-def test_options_that_cannot_be_read_are_refused(text: str) -> None:
+def test_malformed_options_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="invalid auth options"):
         parse_options(text)
 
 
-def test_a_cluster_with_signed_tokens_asks_for_a_new_one_after_every_change(keys: dict[str, Keys]) -> None:
+def test_auth_change_invalidates_signed_tokens(keys: dict[str, Keys]) -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         get = rpc.RangeRequest(key=b"a/x")
         token = desk.tokens["alice"]
@@ -165,7 +165,7 @@ def test_a_cluster_with_signed_tokens_asks_for_a_new_one_after_every_change(keys
     with_auth_desk(test, prepare=prepare, auth_token="jwt,sign-method=EdDSA,priv-key=/keys/priv")
 
 
-def test_a_member_with_a_public_key_gives_out_no_tokens(keys: dict[str, Keys]) -> None:
+def test_member_with_only_public_key_issues_no_tokens(keys: dict[str, Keys]) -> None:
     async def run(world: World) -> None:
         world.disk.make_dirs("/keys")
         world.disk.write_atomic("/keys/pub", keys["EdDSA"][0])

@@ -1,4 +1,4 @@
-"""Every RPC and every gateway path under every kind of caller: nothing leaks to who has no right to it."""
+"""Every RPC and gateway path, for every kind of caller: unauthorized callers can read and change nothing."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.errors import GatewayFailure
 from tercet.net.server.gateway.gateway import ROUTES, Gateway
 
-from .desk import PASSWORDS, AuthDesk, with_auth_desk
+from .harness import PASSWORDS, AuthDesk, with_auth_desk
 
 _Z = rpc.RangeRequest(key=b"z/x")
 _Z_SERIALIZABLE = rpc.RangeRequest(key=b"z/x", serializable=True)
 _LEADER = electionpb.LeaderKey(name=b"z", key=b"z/x", rev=3, lease=9)
 
-#: A request of each method that would show or change what is not alice's.
+#: Requests for each method that would read or change data outside alice's permissions.
 _REQUESTS: dict[str, list[Message]] = {
     "etcdserverpb.KV/Range": [
         _Z, _Z_SERIALIZABLE, rpc.RangeRequest(key=b"\0", range_end=b"\0"),
@@ -100,14 +100,14 @@ _REQUESTS: dict[str, list[Message]] = {
     "v3electionpb.Election/Resign": [electionpb.ResignRequest(leader=_LEADER)],
 }  # fmt: skip
 
-#: Need a login; tested with a state machine in tests/net/client/test_machines.py.
+#: Need a login; tested with a state machine in tests/net/client/test_state_machines.py.
 _MACHINES = {"tercetpb.Machines/Call", "tercetpb.Machines/CallMany", "tercetpb.Machines/List"}
-#: Open to everybody, as in etcd 3.4: they show no key, value, user or role.
+#: Open to anonymous callers, as in etcd 3.4: they reveal no key, value, user or role.
 _OPEN = {
     "etcdserverpb.Cluster/MemberList", "etcdserverpb.Maintenance/Status",
     "etcdserverpb.Maintenance/Downgrade", "etcdserverpb.Auth/Authenticate",
 }  # fmt: skip
-#: Open to everybody who says a name, whatever their roles.
+#: Open to any authenticated user, regardless of roles.
 _FOR_USERS: dict[str, Message] = {
     "Lease/LeaseGrant": rpc.LeaseGrantRequest(ID=11, TTL=60), "Lease/LeaseLeases": rpc.LeaseLeasesRequest(),
     "Lease/LeaseTimeToLive": rpc.LeaseTimeToLiveRequest(ID=9), "Maintenance/Alarm": rpc.AlarmRequest(),
@@ -141,7 +141,7 @@ async def _add_foreign_lease(desk: AuthDesk) -> None:
     await desk.wait("KV/Put", put, **root)
 
 
-def test_everybody_may_ask_about_a_downgrade_and_administrators_begin_and_end_one() -> None:
+def test_downgrade_validate_is_open_but_enable_and_cancel_need_root() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         version = internal.ClusterVersion(version="3.4.0").SerializeToString()
         desk.member.propose(Command.CLUSTER_VERSION, version, lambda _: None)
@@ -160,7 +160,7 @@ def test_everybody_may_ask_about_a_downgrade_and_administrators_begin_and_end_on
     with_auth_desk(test)
 
 
-def test_every_method_is_guarded_or_known_to_be_open() -> None:
+def test_every_method_is_protected_or_listed_as_open() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         offered = {path[1:] for path in (*desk.services.unary, *desk.services.stream)}
         ours = {path for path in offered if not path.startswith("grpc.")}
@@ -170,7 +170,7 @@ def test_every_method_is_guarded_or_known_to_be_open() -> None:
     with_auth_desk(test)
 
 
-def test_some_methods_are_for_everybody_who_says_a_name() -> None:
+def test_some_methods_need_only_authentication() -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         await _add_foreign_lease(desk)
         for method, request in _FOR_USERS.items():
@@ -181,7 +181,7 @@ def test_some_methods_are_for_everybody_who_says_a_name() -> None:
     with_auth_desk(test)
 
 
-def test_a_lease_is_renewed_by_who_may_write_its_keys() -> None:
+def test_lease_renewal_needs_write_permission_on_its_keys() -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         await _add_foreign_lease(desk)
         stream = desk.open(nursery, "Lease/LeaseKeepAlive", token=desk.tokens["alice"])
@@ -196,7 +196,7 @@ def test_a_lease_is_renewed_by_who_may_write_its_keys() -> None:
 
 @pytest.mark.parametrize("caller", _CALLERS)
 @pytest.mark.parametrize(("path", "number"), list(_rows()))
-def test_a_method_refuses_who_has_no_right_and_changes_nothing(path: str, number: int, caller: str) -> None:
+def test_unauthorized_call_is_rejected_and_changes_nothing(path: str, number: int, caller: str) -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         await _add_foreign_lease(desk)
         metadata = await _token(desk, caller)
@@ -230,7 +230,7 @@ def test_a_method_refuses_who_has_no_right_and_changes_nothing(path: str, number
 
 
 @pytest.mark.parametrize("caller", _CALLERS)
-def test_no_path_of_the_gateway_shows_anything_to_who_has_no_right(caller: str) -> None:
+def test_gateway_leaks_nothing_to_unauthorized_caller(caller: str) -> None:
     async def test(desk: AuthDesk, _: trio.Nursery) -> None:
         await _add_foreign_lease(desk)
         token = (await _token(desk, caller)).get("token")
@@ -246,7 +246,7 @@ def test_no_path_of_the_gateway_shows_anything_to_who_has_no_right(caller: str) 
 
 
 async def _ask(desk: AuthDesk, gateway: Gateway, path: str, body: bytes, metadata: dict[str, str]) -> bytes:
-    """What the gateway writes within a while; it must be a refusal."""
+    """Call the gateway, assert that it rejects the request, and return its output."""
     lines: list[bytes] = []
 
     async def write(line: bytes) -> None:
@@ -268,7 +268,7 @@ async def _ask(desk: AuthDesk, gateway: Gateway, path: str, body: bytes, metadat
 
 
 @pytest.mark.parametrize(("path", "number"), list(_rows()))
-def test_root_is_refused_nothing_for_want_of_rights(path: str, number: int) -> None:
+def test_root_is_authorized_for_everything(path: str, number: int) -> None:
     async def test(desk: AuthDesk, nursery: trio.Nursery) -> None:
         await _add_foreign_lease(desk)
         metadata = {"token": desk.tokens["root"]}

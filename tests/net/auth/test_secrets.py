@@ -1,4 +1,4 @@
-"""Passwords and tokens never reach a log, a trace or the disk; real members, so that the files are real."""
+"""Passwords and tokens never reach logs, traces or the disk. Uses a real member to inspect real files."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def metrics_of(world: World) -> Metrics:
 
 
 async def _use(world: World, endpoint: str) -> list[str]:
-    """Everything that passwords and tokens are for; the letters of the tokens that were given out."""
+    """Exercise passwords and tokens; return the secrets of the issued tokens."""
     letters: list[str] = []
     async with open_client(world, [endpoint], request_timeout=90) as client:
 
@@ -44,7 +44,7 @@ async def _use(world: World, endpoint: str) -> list[str]:
         await ask("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
         await ask("AuthEnable", rpc.AuthEnableRequest())
         for number in range(3):
-            client.metadata = ()  # the last one went with the password
+            client.metadata = ()  # the password change revoked the previous token
             login = rpc.AuthenticateRequest(name="root", password=_PASSWORD + "!" * number)
             answer = await ask("Authenticate", login)
             assert isinstance(answer, rpc.AuthenticateResponse)
@@ -56,7 +56,7 @@ async def _use(world: World, endpoint: str) -> list[str]:
             await ask("UserChangePassword", change)
         with pytest.raises(RpcError, match="invalid user ID or password"):
             await ask("Authenticate", rpc.AuthenticateRequest(name="root", password=_WRONG))
-        with pytest.raises(RpcError):  # the token went with the password
+        with pytest.raises(RpcError):  # the password change revoked the token
             await client.get(b"key")
     return letters
 
@@ -65,7 +65,7 @@ def contents(folder: Path) -> list[bytes]:
     return [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
 
 
-async def test_neither_passwords_nor_tokens_are_found_in_logs_traces_and_files(tmp_path: Path) -> None:
+async def test_passwords_and_tokens_are_absent_from_logs_traces_and_files(tmp_path: Path) -> None:
     lines: list[str] = []
     world = real_world("one", log_level="debug", write_log=lines.append)
     settings = MemberConfig(
@@ -79,16 +79,16 @@ async def test_neither_passwords_nor_tokens_are_found_in_logs_traces_and_files(t
         nursery.cancel_scope.cancel()
     kept = [metrics, "\n".join(lines).encode(), *contents(tmp_path)]
     assert sum(b"invalid authentication request" in data for data in kept) == 1
-    assert any(b"$2a$04$" in data or b"JDJhJDA0J" in data for data in kept), "hashes are kept"
+    assert any(b"$2a$04$" in data or b"JDJhJDA0J" in data for data in kept), "hashes must be stored"
     assert len(set(letters)) == 3 and all(len(one) == 16 for one in letters)
     for secret in (_PASSWORD, _WRONG, *letters):
         assert not any(secret.encode() in data for data in kept)
 
 
-def test_tokens_and_salts_of_real_members_cannot_be_computed_from_others() -> None:
+def test_unseeded_real_world_uses_system_randomness_for_secrets() -> None:
     rng = real_world("one").rng
     with pytest.raises(NotImplementedError):
-        rng.stream("secret/auth-tokens").getstate()  # the system's: there is no state to learn
+        rng.stream("secret/auth-tokens").getstate()  # the OS generator has no state to recover
     seeded = real_world("one", seed=1).rng
     again = real_world("one", seed=1).rng
     purpose = "secret/auth-tokens"
@@ -96,7 +96,7 @@ def test_tokens_and_salts_of_real_members_cannot_be_computed_from_others() -> No
 
 
 @pytest.mark.parametrize("password", ["x", "", "x" * 72, "x" * 100, "ü" * 36, "nul\0nul", "\N{SNOWMAN}"])
-def test_a_password_matches_its_own_hash_and_no_other(password: str) -> None:
+def test_password_matches_only_its_own_hash(password: str) -> None:
     async def test(world: World) -> None:
         passwords = Passwords(world, 4)
         hashed = b64decode(await passwords.hash(password))
@@ -111,7 +111,7 @@ def test_a_password_matches_its_own_hash_and_no_other(password: str) -> None:
 
 
 @pytest.mark.parametrize(("cost", "used"), [(4, b"04"), (5, b"05"), (3, b"10"), (32, b"10"), (0, b"10")])
-def test_a_cost_out_of_range_becomes_the_default(cost: int, used: bytes) -> None:
+def test_out_of_range_cost_uses_default(cost: int, used: bytes) -> None:
     async def test(world: World) -> None:
         hashed = b64decode(await Passwords(world, cost).hash("x"))
         assert hashed[4:6] == used

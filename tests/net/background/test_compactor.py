@@ -1,4 +1,4 @@
-"""Automatic compaction by etcd's rules, in virtual time."""
+"""Tests for auto compaction, in virtual time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HOUR = 3600.0
 
 
 class Member:
-    """A member whose revision grows by one a second, and that notes what it compacts and when."""
+    """A fake member whose revision grows by 1 per second. Records its compactions."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -41,7 +41,7 @@ class Member:
 def run(
     mode: str, retention: float, seconds: float, *, leads_from: float = 0.0, fails: bool = False
 ) -> Member:
-    """Run a compactor for so long; (second, revision) of what it did, seconds counted from its start."""
+    """Run a compactor for ``seconds``. The member's ``compacted`` lists (elapsed seconds, revision)."""
 
     async def body(world: World) -> Member:
         member = Member(world)
@@ -60,29 +60,29 @@ def run(
     return run_in_world(body)
 
 
-def test_a_period_keeps_that_much_history_and_compacts_once_per_period() -> None:
+def test_periodic_mode_retains_one_period_and_compacts_once_per_period() -> None:
     done = run("periodic", 600.0, 2500.0).compacted
     assert [at for at, _ in done] == [600, 1200, 1800, 2400]
     assert all(abs(at - revision - 600) <= 62 for at, revision in done)
 
 
-def test_a_long_period_waits_once_and_then_compacts_every_hour() -> None:
+def test_long_period_compacts_hourly_after_the_first_period() -> None:
     done = run("periodic", 3 * HOUR, 6.5 * HOUR).compacted
     assert [at / HOUR for at, _ in done] == [3, 4, 5, 6]
     assert all(abs(at - revision - 3 * HOUR) <= 362 for at, revision in done)
 
 
-def test_a_number_of_revisions_is_looked_at_every_five_minutes() -> None:
+def test_revision_mode_compacts_every_five_minutes() -> None:
     done = run("revision", 1000, 2000.0).compacted
     assert [at for at, _ in done] == [1200, 1500, 1800]
     assert all(abs(at - revision - 1000) <= 2 for at, revision in done)
 
 
-def test_only_the_leader_compacts_and_failures_are_tried_again() -> None:
+def test_only_the_leader_compacts_and_failures_are_retried() -> None:
     assert run("revision", 100, 1000.0, leads_from=650.0).compacted[0][0] == 900
     assert run("periodic", 600.0, 1000.0, leads_from=700.0).compacted[0][0] in (720, 721)
     assert run("periodic", 600.0, 1000.0, leads_from=650.0, fails=True).compacted[0][0] == 660
 
 
-def test_no_retention_means_no_compaction() -> None:
+def test_zero_retention_disables_compaction() -> None:
     assert run("periodic", 0.0, 10 * HOUR).compacted == []

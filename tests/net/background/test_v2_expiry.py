@@ -1,4 +1,4 @@
-"""What a member that does not lead remembers of the ends of keys."""
+"""Tests for v2 deadline tracking on a follower."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tercet.core.v2.values import Write
 from tercet.net.background.v2_expiry import V2Expiry
 
 
-def test_a_follower_forgets_keys_that_went_with_their_directory() -> None:
+def test_follower_drops_deadlines_of_keys_deleted_with_their_directory() -> None:
     store = V2Store()
     followers: list[Any] = []
     clock = SimpleNamespace(monotonic=lambda: 5.0, wall=lambda: 5.0)

@@ -1,12 +1,12 @@
-"""Clients that compete for one lock while they are paused, cut off, and told the wrong time.
+"""A simulation of clients that compete for one lock under pauses, partitions and clock drift.
 
-Each holder writes to a store every 50 ms with its fencing token. Two rules are watched in true time:
+Each holder writes to a store every 50 ms with its fencing token. Two invariants are checked in true time:
 
-- A holder stops before another one begins. Only who was paused may write once more, in the moment in which he
-  wakes up; nobody can keep him from that, which is why there are tokens.
-- The store refuses a token lower than one that it has seen, so such a write changes nothing.
+- A holder stops before the next one starts. The exception is a paused holder, which may write once more at
+  the instant it resumes. That cannot be prevented, and is the reason for fencing tokens.
+- The store rejects a token lower than one it has seen, so such a write has no effect.
 
-Run as a program it tries many schedules: ``python fencing.py FIRST LAST``.
+To run many schedules: ``python fencing.py FIRST LAST``.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ SECONDS: Final = 12.0
 
 
 class Competition:
-    """One schedule: a function of its seed."""
+    """One schedule, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.sim = SimWorld(seed)
         self.cluster = Cluster(self.sim, 1)
         self.draw = stream(seed, "competition")
         self.problems: list[str] = []
-        self.holders: list[int] = []  # the token of everybody who held it
+        self.holders: list[int] = []  # the fencing token of every holder
         self.refused = 0
         self._woken: dict[str, float] = {}
 
     def run(self) -> Competition:
-        """Play it; ``problems`` has what broke a rule."""
+        """Run the schedule. ``problems`` then lists the invariant violations."""
         self.sim.run(self._main)
         self.problems += [f"{host} ended with {error!r}" for _, host, error in self.sim.failures]
         return self
@@ -52,7 +52,7 @@ class Competition:
         self.cluster.start()
         for name in CLIENTS:
             self.sim.start(name, self._client)
-            distance = self.draw.choice((0, 50_000_000, 150_000_000))  # ns; a long way has more under way
+            distance = self.draw.choice((0, 50_000_000, 150_000_000))  # ns; more latency puts more in flight
             for link in self._links(name):
                 link.extra_latency = distance
         async with trio.open_nursery() as nursery:
@@ -84,7 +84,7 @@ class Competition:
             self.problems.append(f"{self.sim.now:.3f} s: {name} wrote with token {token} after {newest}")
 
     async def _trouble(self, name: str) -> None:
-        """One fault after another for one client, until the time is over."""
+        """Inject one fault after another into one client until the run ends."""
         sim, draw = self.sim, self.draw
         while sim.now < SECONDS:
             await sim.sleep(draw.random() * 4)
@@ -107,7 +107,7 @@ class Competition:
         return network.links([name], ["n1"]) + network.links(["n1"], [name])
 
     async def _hinder(self, links: list[Link], length: float, *, hold_back: bool) -> None:
-        """Lose what is sent, or hold it back and let it arrive all at once."""
+        """Drop the traffic on ``links``, or hold it back and deliver it in one burst."""
         for link in links:
             if hold_back:
                 link.clogged += 1
@@ -122,7 +122,7 @@ class Competition:
 
 
 def compete(seed: int) -> Competition:
-    """Play the schedule of a seed."""
+    """Run the schedule of ``seed``."""
     return Competition(seed).run()
 
 
@@ -135,4 +135,4 @@ if __name__ == "__main__":
         refused += played.refused
         if played.problems:
             sys.exit(f"seed {number}: {played.problems[0]}")
-    print(f"{last - first + 1} schedules, {holders} holders, {refused} late writes refused, nothing broken")
+    print(f"{last - first + 1} schedules, {holders} holders, {refused} stale writes rejected, no violations")

@@ -1,4 +1,4 @@
-"""Two holders of one lock: never both at work, whatever happens to them."""
+"""Mutual exclusion of lock holders under pauses, partitions and clock drift."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from .fencing import compete
 
 
 @pytest.mark.parametrize("seed", range(1, 16))
-def test_a_holder_has_stopped_before_another_begins(seed: int) -> None:
+def test_holder_stops_before_the_next_one_starts(seed: int) -> None:
     assert compete(seed).problems == []
 
 
-def test_a_client_that_lets_its_body_run_on_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_client_that_does_not_cancel_its_body_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def careless(*arguments: Any, on_lost: object, **options: Any) -> KeepAlive:
         return KeepAlive(*arguments, **options)
 
     monkeypatch.setattr(lease, "KeepAlive", careless)
-    assert any(compete(seed).problems for seed in range(1, 16))  # more than every second one
+    assert any(compete(seed).problems for seed in range(1, 16))  # more than half of the seeds detect it

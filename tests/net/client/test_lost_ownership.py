@@ -258,9 +258,9 @@ def test_evicted_leader_can_neither_write_nor_proclaim(eviction: str) -> None:
                 async with db.election("x").campaign("me", ttl=TTL) as office:
                     with trio.CancelScope(shield=True):  # like a holder whose watch is late
                         await evict(db, eviction)
-                        with pytest.raises(tercet.Conflict, match="not held"):
+                        with pytest.raises(tercet.Conflict, match="no longer held"):
                             await db.put("data", "stale", held=office)
-                        with pytest.raises(tercet.Conflict, match="not held"):
+                        with pytest.raises(tercet.Conflict, match="no longer held"):
                             await db.transaction(write, held=office)
                         with pytest.raises(tercet.Conflict):
                             await office.proclaim("back")

@@ -49,7 +49,7 @@ async def save_snapshot(db: tercet.Client) -> bytes:
 
 
 def restore_snapshot(setting: Setting, snapshot: bytes, token: str = SAME_TOKEN) -> None:
-    """Replace the only member by one that is restored from ``snapshot``."""
+    """Replace the only member with one that is restored from ``snapshot``."""
     config = replace(setting.cluster.config("n1"), data_dir="/restored", initial_cluster_token=token)
     options = RestoreOptions(
         name="n1", data_dir=config.data_dir, initial_cluster=config.initial_cluster,

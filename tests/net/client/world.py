@@ -1,4 +1,4 @@
-"""A cluster in a simulated world for tests of the client: programs on hosts of their own."""
+"""A simulated cluster for client tests, with each program on its own host."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ __all__ = ["Setting", "with_cluster"]
 
 
 class Setting:
-    """What a test has: the world, its members, and programs of its own beside them."""
+    """A test's simulated world and cluster, with helpers to run client programs."""
 
     def __init__(self, sim: SimWorld, cluster: Cluster) -> None:
         self.sim = sim
         self.cluster = cluster
 
     def connect(self, **options: Any) -> tercet.Client:
-        """A client of the host on which the caller runs."""
+        """Return a client for the host that the caller runs on."""
         return tercet.connect(*self.cluster.endpoints, **options)
 
     def start(self, host: str, program: Callable[[tercet.Client], Awaitable[None]]) -> None:
-        """Run ``program`` with a client on a host of its own."""
+        """Run ``program`` with a connected client on ``host``."""
 
         async def run(_: World) -> None:
             async with self.connect() as db:
@@ -34,7 +34,7 @@ class Setting:
         self.sim.start(host, run)
 
     async def ended(self, *hosts: str) -> None:
-        """Wait until the programs of these hosts have ended."""
+        """Wait until the programs on ``hosts`` have exited."""
         for host in hosts:
             process = self.sim.host(host).process
             assert process is not None
@@ -48,7 +48,7 @@ def with_cluster(
     seed: int = 3,
     options: Mapping[str, Any] | None = None,
 ) -> None:
-    """Run ``test`` beside a running cluster, on the host "app"; what any program raises is raised here."""
+    """Run ``test`` on the host "app" against a running cluster. Re-raise any program's exception."""
     sim = SimWorld(seed)
     cluster = Cluster(sim, size, options=options)
 

@@ -1,4 +1,4 @@
-"""Entries that take long, and the snapshot that comes between."""
+"""Tests for incremental apply and chunk limits."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tercet.net.node.apply import CHUNK_CALLS, Applier
 from ...core.statemachine.ledger import Bank, ask, many, member_with
 
 
-def test_a_snapshot_ends_what_was_half_done_of_a_long_entry() -> None:
+def test_clearing_the_queue_abandons_a_partially_applied_entry() -> None:
     begun: list[int] = []
 
     def begin(entry: Entry) -> Any:
@@ -37,8 +37,8 @@ def test_a_snapshot_ends_what_was_half_done_of_a_long_entry() -> None:
     assert begun == [1, 2]
 
 
-def test_entries_of_many_calls_do_not_keep_a_member_from_its_ticks() -> None:
-    """A thousand of them would, for longer than an election takes."""
+def test_apply_chunk_limits_the_number_of_state_machine_calls() -> None:
+    """Without the limit, 1,000 such entries would block ticks for longer than an election timeout."""
     machine = member_with(Bank)
     calls = machine.custom.together(many(*[ask("bank.deposit", '["ann", 1]')] * 1024)).SerializeToString()
     data = encode_command(Command.MACHINE_CALL, 1, 1, calls)

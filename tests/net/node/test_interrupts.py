@@ -1,4 +1,4 @@
-"""Ctrl-C in a program that has a member or a client in it, at the worst moment."""
+"""Tests for a KeyboardInterrupt that arrives just before a task parks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tercet.net.real.thread_pool import DiskThreads
 
 @pytest.fixture(autouse=True)
 def ctrl_c() -> Iterator[None]:
-    """Ctrl-C is heeded, whatever started the tests."""
+    """Install the default SIGINT handler, however the tests were started."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -25,7 +25,7 @@ def ctrl_c() -> Iterator[None]:
 @pytest.mark.parametrize(
     "sleep", [lambda: Waker().sleep(), lambda: WaitList().sleep(), lambda: DiskThreads(1).run(lambda: None)]
 )
-def test_who_has_said_where_it_sleeps_comes_to_it(
+def test_keyboard_interrupt_is_deferred_until_the_task_has_parked(
     sleep: Callable[[], Awaitable[None]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slept: list[str] = []

@@ -1,4 +1,4 @@
-"""What a member takes no more of while too much waits, as clients see it: whole simulated clusters."""
+"""Tests for the node's backpressure limits, as seen by clients of simulated clusters."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tercet.sim.world.world import SimWorld
 Test = Callable[[SimWorld, Cluster, str, list[str]], Awaitable[None]]
 
 VALUE = bytes(1000)
-SLOW_NS = 2_000_000_000  # of a sync: 1 to 3 s
+SLOW_NS = 2_000_000_000  # an fsync takes 1 to 3 s
 USUAL_NS = 1_000_000
 REFUSED = (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 
 
 def in_cluster(test: Test, **options: Any) -> None:
-    """Run a test beside three members; it is told who leads and who follows."""
+    """Run ``test`` against 3 members, passing it the leader and the followers."""
     sim = SimWorld(1, ())
     cluster = Cluster(sim, 3, options=options)
 
@@ -35,7 +35,7 @@ def in_cluster(test: Test, **options: Any) -> None:
         cluster.start()
         while cluster.leader() is None:
             await sim.sleep(0.1)
-        await sim.sleep(1)  # every member has told its name
+        await sim.sleep(1)  # let every member publish its name
         leader = cluster.leader()
         assert leader is not None
         await test(sim, cluster, leader, [name for name in cluster.names if name != leader])
@@ -46,7 +46,7 @@ def in_cluster(test: Test, **options: Any) -> None:
 
 @contextmanager
 def slow_disks(sim: SimWorld, names: Sequence[str]) -> Iterator[None]:
-    """For as long as the block lasts, these members' syncs take a second or more."""
+    """Make these members' fsyncs take at least 1 second within the block."""
     for name in names:
         sim.host(name).disk.sync_latency_ns = SLOW_NS
     yield
@@ -59,7 +59,7 @@ def url(name: str) -> tuple[str]:
 
 
 class Puts:
-    """Puts one after another, none of which waits for the one before; what came of each, and when."""
+    """Issues overlapping puts and records their results and timing."""
 
     def __init__(self, sim: SimWorld, client: RpcClient) -> None:
         self.sim = sim
@@ -83,7 +83,7 @@ class Puts:
             self.slowest_refusal = max(self.slowest_refusal, self.sim.now - asked)
 
     async def check(self, took: range, total: int) -> None:
-        """So many were taken, and happened in the end; the others were refused at once, and did not."""
+        """Check that ``took`` puts committed, and that the rest were rejected promptly with no effect."""
         assert len(self.done) in took
         assert sorted([*self.done, *self.refused]) == list(range(total))
         assert set(self.refused.values()) <= {REFUSED}
@@ -93,8 +93,8 @@ class Puts:
             assert bool(there) == (number in self.done), number
 
 
-def test_the_client_of_a_leader_that_cannot_commit_is_told_that_it_asks_too_much() -> None:
-    """The followers answer heartbeats, so it leads on, but their disks do not."""
+def test_leader_rejects_writes_beyond_the_uncommitted_limit() -> None:
+    """The followers acknowledge heartbeats, so the leader stays, but their slow disks block commits."""
 
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         def uncommitted() -> int:
@@ -102,7 +102,7 @@ def test_the_client_of_a_leader_that_cannot_commit_is_told_that_it_asks_too_much
             assert leadership is not None
             return leadership.uncommitted_bytes
 
-        cluster.nodes[leader].limits.waiting_bytes = 10_000  # what was refused does not wait
+        cluster.nodes[leader].limits.waiting_bytes = 10_000  # rejected puts must not count
         async with cluster.client("c1", url(leader)) as client:
             puts = Puts(sim, client)
             async with trio.open_nursery() as nursery:
@@ -119,8 +119,8 @@ def test_the_client_of_a_leader_that_cannot_commit_is_told_that_it_asks_too_much
     in_cluster(test, max_uncommitted_bytes=5000)
 
 
-def test_what_a_follower_forwards_beyond_that_runs_out_of_time_and_never_happens() -> None:
-    """As in etcd: nobody tells the follower."""
+def test_forwarded_write_beyond_the_limit_times_out_without_effect() -> None:
+    """As in etcd, the leader does not notify the follower."""
 
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         async with cluster.client("c1", url(leader)) as client, cluster.client("c2", url(others[0])) as there:
@@ -137,7 +137,7 @@ def test_what_a_follower_forwards_beyond_that_runs_out_of_time_and_never_happens
     in_cluster(test, max_uncommitted_bytes=5000)
 
 
-def test_a_follower_that_does_not_answer_is_sent_no_more_than_its_window() -> None:
+def test_leader_limits_inflight_bytes_to_a_slow_follower() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         most: list[int] = []
         async with cluster.client("c1", url(leader)) as client:
@@ -155,7 +155,7 @@ def test_a_follower_that_does_not_answer_is_sent_no_more_than_its_window() -> No
     in_cluster(test, max_inflight_bytes=5000)
 
 
-def test_without_a_limit_everything_waits_for_a_majority() -> None:
+def test_zero_uncommitted_limit_accepts_all_writes() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         async with cluster.client("c1", url(leader)) as client:
             puts = Puts(sim, client)
@@ -167,8 +167,8 @@ def test_without_a_limit_everything_waits_for_a_majority() -> None:
     in_cluster(test, max_uncommitted_bytes=0)
 
 
-def test_the_client_of_a_member_that_applies_too_far_behind_is_told_that_it_asks_too_much() -> None:
-    """The others commit without the leader's disk, and it applies only what its own log holds."""
+def test_member_rejects_writes_when_apply_lags_too_far() -> None:
+    """The followers form a quorum, but the leader applies only entries that are durable locally."""
 
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         cluster.nodes[leader].limits.apply_gap = 5
@@ -184,7 +184,7 @@ def test_the_client_of_a_member_that_applies_too_far_behind_is_told_that_it_asks
     in_cluster(test)
 
 
-def test_the_client_of_a_member_where_too_many_bytes_wait_is_told_that_it_asks_too_much() -> None:
+def test_member_rejects_writes_beyond_the_pending_bytes_limit() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         follower = others[0]
         cluster.nodes[follower].limits.waiting_bytes = 3 * (len(VALUE) + 20)
@@ -202,8 +202,8 @@ def test_the_client_of_a_member_where_too_many_bytes_wait_is_told_that_it_asks_t
     in_cluster(test)
 
 
-def test_an_inbox_takes_what_it_has_room_for() -> None:
-    """Whoever is far behind is sent more at once than that: with all of it dropped it would crawl after."""
+def test_full_inbox_drops_only_the_excess_messages() -> None:
+    """A lagging follower gets batches larger than the inbox; dropping them whole would stall catch-up."""
     dropped: list[int] = []
     loop = object.__new__(CoreLoop)
     loop.limits = Limits(max_request_bytes=1, request_timeout=1.0, inbox_messages=3)

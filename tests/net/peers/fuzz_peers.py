@@ -1,6 +1,6 @@
-"""Fuzzed byte streams on the peer port: every one ends in a clean close, and holds little memory meanwhile.
+"""Fuzz the peer port: every byte stream must end in a clean close, with bounded resource use.
 
-``python tests/net/peers/fuzz_peers.py 100000`` runs that many streams; the tests run a few thousand.
+``python tests/net/peers/fuzz_peers.py 100000`` runs 100,000 streams; the tests run a few thousand.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ CLUSTER = 0xC1
 
 
 def only_one(sender: int, urls: tuple[str, ...]) -> HelloReject | None:
-    """Admit member 1 alone."""
+    """Admit only member 1."""
     return None if sender == 1 else HelloReject(f"member {sender:x} is not part of this cluster")
 
 
 class Script(ReceiveLoop):
-    """A connection that plays given chunks and then ends."""
+    """A fake connection that returns the given chunks, then EOF."""
 
     remote = "10.0.0.9:4711"
 
@@ -73,7 +73,7 @@ class Script(ReceiveLoop):
 
 
 def valid_session(chance: random.Random) -> bytes:
-    """What a well-behaved member could send."""
+    """Return a valid session from a member."""
     count = chance.randint(1, 4)
     entries = tuple(Entry(1, i, chance.randbytes(chance.randint(0, 40))) for i in range(1, count + 1))
     messages: list[Message] = [
@@ -88,13 +88,13 @@ def valid_session(chance: random.Random) -> bytes:
 
 
 def stream(chance: random.Random) -> list[bytes]:
-    """One hostile stream, cut into chunks."""
+    """Return a hostile stream, split into chunks."""
     kind = chance.randrange(5)
     if kind == 0:
         data = chance.randbytes(chance.randint(0, 200))
     elif kind == 1:
         data = MAGIC + chance.randbytes(chance.randint(0, 200))
-    elif kind == 2:  # a length without its bytes
+    elif kind == 2:  # a length prefix without its payload
         length = chance.choice([FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1, 2**32 - 1, 1024, 1025])
         data = valid_session(chance) + length.to_bytes(4, "big") + chance.randbytes(4)
     else:
@@ -131,14 +131,14 @@ async def _serve(world: World, seed: int, count: int) -> int:
         connection: Connection = script
         await server.serve(connection)
         assert script.closed, f"stream {number} of seed {seed} was left open"
-        assert script.sent < 1 << 16, f"stream {number} of seed {seed} was answered at length"
+        assert script.sent < 1 << 16, f"stream {number} of seed {seed} got an oversized response"
     return delivered[0]
 
 
 def fuzz(seed: int, count: int) -> int:
-    """Serve ``count`` fuzzed streams drawn from ``seed``; how many messages were taken from intact parts.
+    """Serve ``count`` fuzzed streams generated from ``seed`` and return the number of delivered messages.
 
-    Raises what the server raises, which must be nothing.
+    Any exception from the server propagates and is a failure.
     """
     world = real_world("fuzz", seed=seed, write_log=lambda line: None)
     return trio.run(_serve, world, seed, count)
@@ -146,4 +146,4 @@ def fuzz(seed: int, count: int) -> int:
 
 if __name__ == "__main__":
     wanted = int(sys.argv[1]) if len(sys.argv) > 1 else 10_000
-    print(f"{wanted} streams, {fuzz(1, wanted)} messages taken from intact parts")
+    print(f"{wanted} streams, {fuzz(1, wanted)} valid messages delivered")

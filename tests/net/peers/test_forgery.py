@@ -1,4 +1,4 @@
-"""Frames with a right checksum and a wrong content, in a member's name: refused before the core sees them."""
+"""Tests that forged messages with valid checksums are rejected before they reach the core."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ FORGED = [
     append(Entry(5, 4), Entry(4, 5)), append(Entry(0, 4)), append(Entry(6, 4)),
     append(prev=-1), append(Entry(-1, 4)), HeartbeatRequest(sender=1, to=2, term=-2, leader_commit=0),
     HeartbeatRequest(sender=1, to=2, term=2, leader_commit=-1),
-    SnapshotRequest(sender=1, to=2, term=5, meta=SnapshotMeta(9, 5, (1, 2))),  # its data cannot have come
+    SnapshotRequest(sender=1, to=2, term=5, meta=SnapshotMeta(9, 5, (1, 2))),  # sent without its data
     ProposeRequest(sender=1, to=2, term=5, entries=(), conf_changes=(b"no change",)),
     ProposeRequest(
         sender=1, to=2, term=5, entries=(), conf_changes=(encode_conf_change(ConfChange(context=b"short")),)
@@ -66,7 +66,7 @@ FORGED = [
 
 
 @pytest.mark.parametrize("message", FORGED, ids=[msgspec.json.encode(m).decode()[:60] for m in FORGED])
-async def test_a_message_that_no_member_sends_closes_the_connection(message: Message) -> None:
+async def test_invalid_message_closes_the_connection(message: Message) -> None:
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
@@ -78,7 +78,7 @@ async def test_a_message_that_no_member_sends_closes_the_connection(message: Mes
 
 
 @pytest.mark.parametrize("message", [propose(PUT), append(), append(Entry(1, 4), Entry(5, 5, b"z"))])
-async def test_a_message_that_members_send_is_delivered(message: Message) -> None:
+async def test_valid_message_is_delivered(message: Message) -> None:
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
@@ -89,7 +89,7 @@ async def test_a_message_that_members_send_is_delivered(message: Message) -> Non
         connection.close()
 
 
-async def test_a_greeting_alone_does_not_push_out_the_members_connection() -> None:
+async def test_handshake_alone_does_not_displace_an_active_connection() -> None:
     async with harness() as one:
         both = []
         for _ in range(2):

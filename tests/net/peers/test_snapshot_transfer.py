@@ -1,4 +1,4 @@
-"""One snapshot between two ends: whole, cut, damaged, refused; and how much of it is in memory."""
+"""Tests for snapshot transfer: resumption, corruption, rejection and memory bounds."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ REQUEST = SnapshotRequest(sender=1, to=2, term=5, meta=META)
 
 
 class View:
-    """A state of ``count`` rows of 64 KiB that notes how far it has been read."""
+    """A view with ``count`` rows of 64 KiB that counts the rows read."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -71,8 +71,8 @@ class Ends:
         self.dialled = 0
         self.made = 0
         self.rows = 40
-        self.port = 2380  # where the sender finds the receiver
-        #: Awaited before each connection, with the member's id, and before each write of the receiver's disk.
+        self.port = 2380  # the port that the sender dials
+        #: Hooks awaited before each dial (with the member ID) and before each commit on the receiver.
         self.before_dial: Callable[[int], Awaitable[None]] | None = None
         self.before_commit: Callable[[], Awaitable[None]] | None = None
         self.sender = SnapshotSender(self.here, self, self._open, self.reports.append)
@@ -82,7 +82,7 @@ class Ends:
         nursery.start_soon(self._listen)
 
     def start_receiver(self) -> None:
-        """Begin anew: what was received of a snapshot is forgotten."""
+        """Start a new receiver, losing any partial snapshot."""
         self.receiver = SnapshotReceiver(self.there, 2, self._create, self._discard, self.delivered.append)
 
     def _open(self, _: int) -> Any:
@@ -132,13 +132,13 @@ class Ends:
             if condition():
                 return
             await self.sim.sleep(0.01)
-        raise AssertionError("it does not happen")
+        raise AssertionError("timed out waiting for the condition")
 
     async def take_nothing(self) -> None:
-        """Send to somebody who greets and reads no more, so that the way there is full, but never breaks."""
+        """Redirect the sender to a receiver that acknowledges the offer and then stops reading."""
         self.port = 2381
         listener = await self.there.net.listen("0.0.0.0", self.port)
-        deaf = []  # so that they stay open
+        deaf = []  # keeps the connections open
         while True:
             connection = await listener.accept()
             await read_frames(connection, FrameDecoder(FRAME_BYTES_MAX))
@@ -162,10 +162,10 @@ def between(test: Callable[[Ends], Awaitable[None]], seed: int = 1) -> None:
     sim.run(main)
 
 
-def test_every_row_arrives_and_raft_is_told_once() -> None:
+def test_snapshot_arrives_complete_and_is_delivered_once() -> None:
     async def test(ends: Ends) -> None:
         ends.sender.send(REQUEST)
-        ends.sender.send(REQUEST)  # it is under way already
+        ends.sender.send(REQUEST)  # already in progress
         await ends.until(lambda: bool(ends.reports))
         assert ends.reports == [SnapshotSent(2, True, META.index)] and ends.delivered == [REQUEST]
         assert ends.received() == dict(View(ends.rows).scan("key"))
@@ -177,7 +177,7 @@ def test_every_row_arrives_and_raft_is_told_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_cuts_cost_no_more_than_what_was_in_flight(seed: int) -> None:
+def test_transfer_resumes_after_disconnects_without_rereading_rows(seed: int) -> None:
     async def test(ends: Ends) -> None:
         ends.rows = 300
         for link in ends.sim.network.links(["a"], ["b"]):
@@ -195,7 +195,7 @@ def test_cuts_cost_no_more_than_what_was_in_flight(seed: int) -> None:
     between(test, seed)
 
 
-def test_a_receiver_that_takes_nothing_keeps_no_more_than_the_window_in_memory() -> None:
+def test_stalled_receiver_limits_the_sender_to_its_window() -> None:
     async def test(ends: Ends) -> None:
         ends.rows = 1000
         ends.nursery.start_soon(ends.take_nothing)
@@ -207,7 +207,7 @@ def test_a_receiver_that_takes_nothing_keeps_no_more_than_the_window_in_memory()
     between(test)
 
 
-def test_sending_is_given_up_when_nobody_answers_and_the_view_is_let_go() -> None:
+def test_unreachable_receiver_fails_the_transfer_and_closes_the_view() -> None:
     async def test(ends: Ends) -> None:
         async def refuse(_: int) -> None:
             raise ConnectionRefusedError
@@ -224,8 +224,8 @@ def test_sending_is_given_up_when_nobody_answers_and_the_view_is_let_go() -> Non
 
 @pytest.mark.parametrize("way", ["there", "back", "both", "restarted"])
 @pytest.mark.parametrize("read", [1, 20, 41])
-def test_when_a_way_is_cut_the_snapshot_goes_on_within_seconds(way: str, read: int) -> None:
-    """Of a cut no end is told. After 41 rows the sender has nothing left to do but to hear the verdict."""
+def test_transfer_reconnects_within_seconds_after_a_partition(way: str, read: int) -> None:
+    """Neither side is notified of the partition. After 41 rows, the sender only awaits the result."""
 
     async def test(ends: Ends) -> None:
         network = ends.sim.network
@@ -251,7 +251,7 @@ def test_when_a_way_is_cut_the_snapshot_goes_on_within_seconds(way: str, read: i
     between(test)
 
 
-def test_members_that_cannot_be_reached_do_not_hold_up_the_others() -> None:
+def test_unreachable_members_do_not_block_other_transfers() -> None:
     async def test(ends: Ends) -> None:
         async def reach(member_id: int) -> None:
             if member_id != 2:
@@ -262,13 +262,15 @@ def test_members_that_cannot_be_reached_do_not_hold_up_the_others() -> None:
         for member_id in (3, 4, 5, 2):
             ends.sender.send(SnapshotRequest(sender=1, to=member_id, term=5, meta=META))
         await ends.until(lambda: bool(ends.reports))
-        assert ends.reports == [SnapshotSent(2, True, META.index)], "the others are still tried"
+        assert ends.reports == [SnapshotSent(2, True, META.index)], (
+            "the other transfers must still be retrying"
+        )
         await ends.until(lambda: len(ends.reports) == 4)
 
     between(test)
 
 
-def test_a_receiver_whose_disk_takes_its_time_is_waited_for() -> None:
+def test_sender_waits_for_a_receiver_with_a_slow_disk() -> None:
     async def test(ends: Ends) -> None:
         ends.before_commit = partial(ends.sim.sleep, 20)
         ends.sender.send(REQUEST)
@@ -278,7 +280,7 @@ def test_a_receiver_whose_disk_takes_its_time_is_waited_for() -> None:
     between(test)
 
 
-def test_rows_that_the_receivers_disk_refused_are_sent_again() -> None:
+def test_rows_are_resent_after_a_disk_error_on_the_receiver() -> None:
     async def test(ends: Ends) -> None:
         writes = count(1)
 
@@ -296,9 +298,9 @@ def test_rows_that_the_receivers_disk_refused_are_sent_again() -> None:
     between(test)
 
 
-def test_sending_to_a_disk_that_fails_sooner_or_later_is_given_up() -> None:
+def test_transfer_fails_after_repeated_disk_errors_on_the_receiver() -> None:
     async def test(ends: Ends) -> None:
-        writes: Counter[int] = Counter()  # by the attempt
+        writes: Counter[int] = Counter()  # by attempt
 
         async def refuse() -> None:
             writes[ends.made] += 1
@@ -314,7 +316,7 @@ def test_sending_to_a_disk_that_fails_sooner_or_later_is_given_up() -> None:
     between(test)
 
 
-def test_a_state_that_cannot_be_read_to_its_end_is_not_sent_as_a_whole() -> None:
+def test_read_error_fails_the_transfer_instead_of_truncating_it() -> None:
     async def test(ends: Ends) -> None:
         class Failing(View):
             def scan(self, bucket: str, *more: Any) -> Iterator[tuple[bytes, bytes]]:
@@ -336,7 +338,7 @@ def test_a_state_that_cannot_be_read_to_its_end_is_not_sent_as_a_whole() -> None
     between(test)
 
 
-def test_who_is_cut_off_while_its_disk_takes_its_time_goes_on_with_the_same_snapshot() -> None:
+def test_reconnect_during_a_slow_commit_resumes_the_same_snapshot() -> None:
     async def test(ends: Ends) -> None:
         ends.before_commit = partial(ends.sim.sleep, 60)
         ends.sender.send(REQUEST)
@@ -350,7 +352,7 @@ def test_who_is_cut_off_while_its_disk_takes_its_time_goes_on_with_the_same_snap
     between(test)
 
 
-def test_who_takes_nothing_holds_nobody_up_for_ever() -> None:
+def test_transfer_to_a_stalled_receiver_eventually_fails() -> None:
     async def test(ends: Ends) -> None:
         ends.nursery.start_soon(ends.take_nothing)
         await ends.sim.sleep(0.1)
@@ -362,7 +364,7 @@ def test_who_takes_nothing_holds_nobody_up_for_ever() -> None:
 
 
 async def talk(ends: Ends, *frames: Any) -> list[Any]:
-    """Send frames to the receiver as a member would; what it says until it falls silent."""
+    """Send frames to the receiver and return the frames that it sends within 1 second."""
     connection = await ends.here.net.connect("b", 2380)
     await connection.send_all(b"".join(map(encode, frames)))
     decoder, said = FrameDecoder(), list[Any]()
@@ -377,19 +379,19 @@ async def talk(ends: Ends, *frames: Any) -> list[Any]:
 ROWS = (("key", b"k", b"v"),)
 
 
-def test_a_snapshot_that_does_not_add_up_is_refused_and_forgotten() -> None:
+def test_snapshot_with_a_bad_checksum_is_rejected_and_discarded() -> None:
     async def test(ends: Ends) -> None:
         end = SnapshotEnd(1, rows_checksum(ROWS, 0) ^ 1)
         said = await talk(ends, SnapshotOffer(7, REQUEST), SnapshotChunk(0, ROWS), end)
-        assert said[-1] == SnapshotResult("the checksum of the snapshot does not match")
+        assert said[-1] == SnapshotResult("snapshot checksum mismatch")
         assert (ends.delivered, ends.discarded) == ([], 1)
-        with pytest.raises(Corruption, match="is not here"):
+        with pytest.raises(Corruption, match="is not staged"):
             ends.receiver.take(META)
 
     between(test)
 
 
-def test_while_one_waits_to_be_installed_no_other_is_taken() -> None:
+def test_offer_is_rejected_while_a_snapshot_awaits_installation() -> None:
     async def test(ends: Ends) -> None:
         whole = SnapshotChunk(0, ROWS), SnapshotEnd(1, rows_checksum(ROWS, 0))
         assert SnapshotResult("") in await talk(ends, SnapshotOffer(7, REQUEST), *whole)
@@ -401,20 +403,20 @@ def test_while_one_waits_to_be_installed_no_other_is_taken() -> None:
     between(test)
 
 
-def test_a_newer_leaders_snapshot_takes_the_place_of_one_that_is_not_complete() -> None:
+def test_partial_snapshot_is_replaced_unless_the_offer_has_an_older_term() -> None:
     async def test(ends: Ends) -> None:
         newer = SnapshotRequest(sender=1, to=2, term=6, meta=META)
         await talk(ends, SnapshotOffer(7, newer), SnapshotChunk(0, ROWS))
         older = [SnapshotResult("a snapshot of term 6 is being received")]
         assert await talk(ends, SnapshotOffer(8, REQUEST)) == older
-        assert await talk(ends, SnapshotOffer(7, newer)) == [SnapshotAck(7, 1)], "it goes on"
+        assert await talk(ends, SnapshotOffer(7, newer)) == [SnapshotAck(7, 1)], "the transfer must resume"
         assert await talk(ends, SnapshotOffer(9, newer)) == [SnapshotAck(9, 0)]
         assert ends.discarded == 1
 
     between(test)
 
 
-def test_a_gap_or_another_members_name_ends_the_connection() -> None:
+def test_chunk_gap_or_wrong_sender_closes_the_connection() -> None:
     async def test(ends: Ends) -> None:
         await talk(ends, SnapshotOffer(7, REQUEST), SnapshotChunk(3, ROWS))
         assert await talk(ends, SnapshotOffer(7, REQUEST)) == [SnapshotAck(7, 0)]

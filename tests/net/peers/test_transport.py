@@ -1,4 +1,4 @@
-"""The transport between members: messages, calls, refusals, and bounded damage by strangers."""
+"""Tests for the peer transport: messages, calls, handshake rejection and hostile connections."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def heartbeat(sender: int, to: int, commit: int = 0) -> Message:
 
 
 class Harness:
-    """One accepting member (2) on a real port, which records what it gets."""
+    """Member 2's peer server on a real port. Records what it receives."""
 
     def __init__(self) -> None:
         self.world = real_world("test", seed=1, write_log=lambda line: None)
@@ -113,7 +113,7 @@ class Harness:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Let other tasks run until the condition holds; the caller bounds the wait."""
+    """Poll until the condition holds. The caller enforces a timeout."""
     while not condition():  # noqa: ASYNC110 - the state has no event of its own
         await trio.sleep(0.001)
 
@@ -150,7 +150,7 @@ async def test_messages_arrive_in_order_and_only_at_their_receiver() -> None:
         assert one.received == [heartbeat(1, 2, commit) for commit in range(100)]
 
 
-async def test_a_batch_beyond_the_socket_buffers_arrives_whole() -> None:
+async def test_batch_larger_than_the_socket_buffers_arrives_intact() -> None:
     async with harness() as one, dialled(one) as peers:
         entries = tuple(Entry(1, index, bytes([index]) * 1_000_000) for index in range(1, 13))
         sent = [
@@ -171,7 +171,7 @@ async def test_a_batch_beyond_the_socket_buffers_arrives_whole() -> None:
         assert one.received == sent
 
 
-async def test_a_call_is_answered_with_its_payload_or_its_error() -> None:
+async def test_call_returns_the_payload_or_raises_the_remote_error() -> None:
     async with harness() as one, dialled(one) as peers:
         assert await peers.call(2, "echo", b"x", 90) == b"echo:x"
         with pytest.raises(RpcError) as rejected:
@@ -184,7 +184,7 @@ async def test_a_call_is_answered_with_its_payload_or_its_error() -> None:
         assert await peers.call(2, "echo", b"still", 90) == b"echo:still"
 
 
-async def test_a_call_without_an_answer_ends_at_its_timeout_or_with_its_connection() -> None:
+async def test_pending_call_fails_on_timeout_or_disconnect() -> None:
     async with harness() as one, dialled(one) as peers:
         with pytest.raises(RpcError) as error:
             await peers.call(2, "never", b"", 0.01)
@@ -202,7 +202,7 @@ async def test_a_call_without_an_answer_ends_at_its_timeout_or_with_its_connecti
                 await peers.call(2, "never", b"", 60)
 
 
-async def test_a_call_to_an_unconnected_peer_is_definitely_not_made() -> None:
+async def test_call_to_a_disconnected_peer_fails_as_unavailable() -> None:
     world = real_world("test", seed=1, write_log=lambda line: None)
     peers = Peers(world, Identity(CLUSTER, 1), {2: ("http://127.0.0.1:1",)})
     with pytest.raises(RpcError) as error:
@@ -211,7 +211,7 @@ async def test_a_call_to_an_unconnected_peer_is_definitely_not_made() -> None:
 
 
 class Hurried(RealClock):
-    """Time that passes at once where somebody sleeps."""
+    """A clock whose sleeps advance time and return immediately."""
 
     def __init__(self) -> None:
         self.waits: list[float] = []
@@ -224,8 +224,8 @@ class Hurried(RealClock):
         await trio.lowlevel.checkpoint()
 
 
-async def test_who_hangs_up_without_a_greeting_is_dialled_less_often_and_told_of() -> None:
-    """As a port does that wants TLS when it is spoken to without, or the other way round."""
+async def test_missing_handshake_response_causes_backoff_and_warnings() -> None:
+    """This happens when only one side uses TLS."""
     clock, lines = Hurried(), list[str]()
     world = replace(real_world("test", seed=1, write_log=lines.append), clock=clock)
     listener = await world.net.listen("127.0.0.1", 0)
@@ -233,7 +233,7 @@ async def test_who_hangs_up_without_a_greeting_is_dialled_less_often_and_told_of
 
     async def hang_up() -> None:
         while True:
-            with closing(await listener.accept()) as connection:  # the test may end while it waits
+            with closing(await listener.accept()) as connection:  # the test may end during the receive
                 await connection.receive(1000)
 
     async with trio.open_nursery() as nursery:
@@ -247,10 +247,10 @@ async def test_who_hangs_up_without_a_greeting_is_dialled_less_often_and_told_of
     told = [json.loads(line) for line in lines]
     assert 3 <= len(told) <= 5  # after 5 s, 10 s, 20 s, perhaps 40 s
     assert (told[0]["level"], told[0]["msg"], told[0]["url"]) == ("warn", "cannot reach peer", url)
-    assert "does it use TLS as its URL says" in told[0]["error"]
+    assert "matches its TLS settings" in told[0]["error"]
 
 
-async def test_a_lost_connection_is_dialled_again() -> None:
+async def test_lost_connection_is_redialed() -> None:
     async with harness() as one, dialled(one) as peers:
         first = peers.peers[2].channel
         one.connections[-1].close()
@@ -259,8 +259,8 @@ async def test_a_lost_connection_is_dialled_again() -> None:
         await one.arrived.wait()
 
 
-async def test_a_wrong_place_that_a_member_names_is_not_tried_while_the_known_one_answers() -> None:
-    """It was started without the flag that says where it is."""
+async def test_advertised_url_is_tried_only_after_the_known_url_fails() -> None:
+    """The peer was started without its advertise flag, so it advertises a wrong URL."""
     async with harness() as one, dialled(one) as peers:
         peer = peers.peers[2]
         peer.said = ("http://127.0.0.1:1",)
@@ -268,7 +268,7 @@ async def test_a_wrong_place_that_a_member_names_is_not_tried_while_the_known_on
             assert peer.next_url() == f"http://{one.address}"
             peer.reached()
         assert peer.next_url() == f"http://{one.address}"
-        assert peer.next_url() == "http://127.0.0.1:1"  # the known one has not answered
+        assert peer.next_url() == "http://127.0.0.1:1"  # the known URL failed
 
 
 @pytest.mark.parametrize(
@@ -280,11 +280,11 @@ async def test_a_wrong_place_that_a_member_names_is_not_tried_while_the_known_on
             "these builds of Tercet cannot be members of one cluster",
         ),
         (Hello(FORMAT_VERSION, 0xBAD, 1, 2), "cluster ID mismatch: got bad, this is c1"),
-        (Hello(FORMAT_VERSION, CLUSTER, 1, 5), "member ID mismatch: dialled 5, this is 2"),
+        (Hello(FORMAT_VERSION, CLUSTER, 1, 5), "member ID mismatch: dialed 5, this is 2"),
         (Hello(FORMAT_VERSION, CLUSTER, 9, 2), "member 9 is not part of this cluster"),
     ],
 )
-async def test_a_stranger_is_refused_with_the_reason(hello: Hello, reason: str) -> None:
+async def test_invalid_hello_is_rejected_with_a_reason(hello: Hello, reason: str) -> None:
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(hello))
@@ -293,7 +293,7 @@ async def test_a_stranger_is_refused_with_the_reason(hello: Hello, reason: str) 
         connection.close()
 
 
-async def test_a_message_in_another_members_name_closes_the_connection() -> None:
+async def test_message_with_a_forged_sender_closes_the_connection() -> None:
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
@@ -305,7 +305,7 @@ async def test_a_message_in_another_members_name_closes_the_connection() -> None
 
 
 async def speaking(one: Harness) -> Connection:
-    """A new connection on which member 1 has spoken."""
+    """Return a new connection on which member 1 has been active."""
     connection = await one.dial()
     await connection.send_all(MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)))
     assert FrameDecoder().feed(await connection.receive(4096)) == [HelloAck(2)]
@@ -314,8 +314,8 @@ async def speaking(one: Harness) -> Connection:
     return connection
 
 
-async def test_what_is_under_way_on_a_members_earlier_connection_is_not_lost() -> None:
-    """A forwarded proposal is never repeated; who pushed its connection out could have been a stranger."""
+async def test_earlier_connection_still_delivers_after_a_redial() -> None:
+    """Forwarded proposals are never retransmitted, and the new connection may be from an impostor."""
     proposal = ProposeRequest(sender=1, to=2, term=1, entries=(b"\1" + bytes(16),))
     async with harness() as one:
         earlier = await speaking(one)
@@ -328,7 +328,7 @@ async def test_what_is_under_way_on_a_members_earlier_connection_is_not_lost() -
 
 
 async def answers(connection: Connection) -> bool:
-    """Whether a ping is answered: a connection that merely waits to fall silent would."""
+    """Return whether the connection is still open, by sending a ping."""
     try:
         await connection.send_all(encode(Ping()))
         return await connection.receive(4096) == encode(Pong())
@@ -336,7 +336,7 @@ async def answers(connection: Connection) -> bool:
         return False
 
 
-async def test_of_too_many_connections_of_one_member_the_one_longest_silent_is_closed() -> None:
+async def test_connection_limit_closes_the_least_recently_active_one() -> None:
     async with harness() as one:
         connections = [await speaking(one) for _ in range(MEMBER_CONNECTIONS_MAX)]
         assert await answers(connections[0])
@@ -348,13 +348,13 @@ async def test_of_too_many_connections_of_one_member_the_one_longest_silent_is_c
             connection.close()
 
 
-async def test_strangers_on_the_peer_port_make_room_the_oldest_first_and_members_do_not() -> None:
+async def test_unadmitted_connections_are_dropped_oldest_first() -> None:
     async with harness() as one:
         member = await speaking(one)
         strangers: list[Connection] = []
-        for number in range(3):  # each is there before the next dials: those accepted together have no order
+        for number in range(3):  # one at a time: connections accepted together are unordered
             strangers.append(await one.dial())
-            await strangers[-1].send_all(b"T")  # of what a member says first
+            await strangers[-1].send_all(b"T")  # first byte of the magic
             while len(one.connections) < number + 2:
                 await trio.testing.wait_all_tasks_blocked()
             await trio.testing.wait_all_tasks_blocked()
@@ -368,7 +368,7 @@ async def test_strangers_on_the_peer_port_make_room_the_oldest_first_and_members
             connection.close()
 
 
-async def test_an_http_request_on_the_peer_port_goes_to_its_handler() -> None:
+async def test_http_request_on_the_peer_port_reaches_the_http_handler() -> None:
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(b"GET /version HTTP/1.1\r\n\r\n")
@@ -377,7 +377,7 @@ async def test_an_http_request_on_the_peer_port_goes_to_its_handler() -> None:
         connection.close()
 
 
-async def test_fuzzed_bytes_close_their_connection_and_harm_nobody_else() -> None:
+async def test_fuzzed_bytes_close_only_their_own_connection() -> None:
     chance = random.Random(7)
     valid = MAGIC + encode(Hello(FORMAT_VERSION, CLUSTER, 1, 2)) + encode(Batch((heartbeat(1, 2),)))
     async with harness() as one:
@@ -400,23 +400,23 @@ async def test_fuzzed_bytes_close_their_connection_and_harm_nobody_else() -> Non
             await one.arrived.wait()
 
 
-def test_a_decoder_refuses_frames_that_are_too_long_damaged_or_of_another_shape() -> None:
+def test_decoder_rejects_oversized_corrupt_and_malformed_frames() -> None:
     good = encode(Call(1, "method", b"payload"))
-    with pytest.raises(PeerProtocolError, match="at most 1024"):
+    with pytest.raises(PeerProtocolError, match="limit of 1024"):
         FrameDecoder().feed((FRAME_BYTES_MAX).to_bytes(4, "big") + bytes(4))
     damaged = good[:-1] + bytes([good[-1] ^ 1])
     with pytest.raises(PeerProtocolError, match="checksum"):
         FrameDecoder().feed(damaged)
-    with pytest.raises(PeerProtocolError, match="not a frame"):
+    with pytest.raises(PeerProtocolError, match="malformed frame"):
         FrameDecoder().feed(encode("text"))  # type: ignore[arg-type]
 
 
-def test_thousands_of_fuzzed_streams_end_in_a_clean_close() -> None:
-    assert fuzz(11, 3000) > 100, "some streams must have got past the hello"
+def test_fuzzed_streams_end_in_a_clean_close() -> None:
+    assert fuzz(11, 3000) > 100, "some streams must get past the handshake"
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 64, 4096])
-def test_a_decoder_does_not_care_how_the_bytes_are_cut(step: int) -> None:
+def test_decoder_is_independent_of_chunk_boundaries(step: int) -> None:
     batch = Batch((heartbeat(1, 2),))
     frames: list[Frame] = [Ping(), Call(1, "a", b"b" * 300), batch, CallResponse(1, 0, "", b"c"), Pong()]
     data = b"".join(encode(frame) for frame in frames)
@@ -424,7 +424,7 @@ def test_a_decoder_does_not_care_how_the_bytes_are_cut(step: int) -> None:
     assert [f for i in range(0, len(data), step) for f in decoder.feed(data[i : i + step])] == frames
 
 
-def test_large_messages_are_cut_into_frames_below_the_limit() -> None:
+def test_large_batches_are_split_into_frames_below_the_limit() -> None:
     entry = Entry(1, 1, bytes(1_500_000))
     messages: list[Message] = [
         AppendRequest(
@@ -437,7 +437,7 @@ def test_large_messages_are_cut_into_frames_below_the_limit() -> None:
 
 
 class FullConnection:
-    """Takes three bytes at once, and nothing more until asked to send everything."""
+    """A connection that accepts only 3 bytes without blocking."""
 
     def __init__(self) -> None:
         self.room = 3
@@ -454,7 +454,7 @@ class FullConnection:
         self.sent += data
 
 
-async def test_a_channel_keeps_the_order_of_what_must_wait_and_refuses_beyond_its_bound() -> None:
+async def test_channel_preserves_order_and_rejects_data_beyond_its_limit() -> None:
     connection: Any = FullConnection()
     channel = Channel(connection, 6)
     assert channel.send(b"abcdef")
@@ -470,7 +470,7 @@ async def test_a_channel_keeps_the_order_of_what_must_wait_and_refuses_beyond_it
         nursery.cancel_scope.cancel()
 
 
-async def test_a_member_that_comes_is_dialled_and_one_that_goes_is_let_go() -> None:
+async def test_added_member_is_dialed_and_removed_member_is_disconnected() -> None:
     async with harness() as one:
         peers = Peers(one.world, Identity(CLUSTER, 1), {})
         lost: list[int] = []
@@ -480,7 +480,7 @@ async def test_a_member_that_comes_is_dialled_and_one_that_goes_is_let_go() -> N
             await until(lambda: peers._nursery is not None)
             assert peers.connected_since(2) is None
             peers.follow({1: ("http://127.0.0.1:1",), 2: (f"http://{one.address}",)})
-            assert list(peers.peers) == [2], "nobody dials itself"
+            assert list(peers.peers) == [2], "a member must not dial itself"
             await until(lambda: peers.connected_since(2) is not None)
             peers.follow({})
             assert peers.peers == {} and peers.connected_since(2) is None
@@ -491,13 +491,13 @@ async def test_a_member_that_comes_is_dialled_and_one_that_goes_is_let_go() -> N
 @pytest.mark.parametrize("url", [
     "", "x", "http://127.0.0.1:99999999", f"http://{'a' * 70}.invalid:1", "unix:///nul\0byte", "http://[::1:1",
 ])  # fmt: skip
-async def test_what_is_no_url_cannot_be_dialled_and_that_is_all(url: str) -> None:
-    """A member that dies of it would die again at every start: the URL is in the log."""
+async def test_dialing_an_invalid_url_raises_os_error(url: str) -> None:
+    """The URL is in the log, so a crash here would recur at every restart."""
     with pytest.raises(OSError):
         await Dialer(real_world("one")).dial(url)
 
 
-async def test_a_member_without_urls_is_not_reached_until_it_has_some() -> None:
+async def test_member_without_urls_is_dialed_once_it_has_one() -> None:
     async with harness() as one:
         peers = Peers(one.world, Identity(CLUSTER, 1), {2: ()})
         async with trio.open_nursery() as nursery:
@@ -509,13 +509,13 @@ async def test_a_member_without_urls_is_not_reached_until_it_has_some() -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_who_is_not_known_yet_is_dialled_back_until_it_is_removed() -> None:
+async def test_unknown_peer_is_dialed_back_until_it_is_removed() -> None:
     async with harness() as one:
         peers = Peers(one.world, Identity(CLUSTER, 1), {})
         urls = (f"http://{one.address}",)
         assert peers.meet(2, urls)
         peers.follow({})
-        assert list(peers.peers) == [2], "it may become a member with an entry that is still to come"
+        assert list(peers.peers) == [2], "a later entry may add it as a member"
         peers.follow({}, removed={2: None})
         assert peers.peers == {}
         for stranger in range(100, 100 + STRANGERS_MAX):
@@ -523,7 +523,7 @@ async def test_who_is_not_known_yet_is_dialled_back_until_it_is_removed() -> Non
         assert not peers.meet(99, urls)
 
 
-async def test_a_removed_member_is_told_so_by_whom_it_dials() -> None:
+async def test_removed_member_learns_of_its_removal_in_the_handshake() -> None:
     async with harness() as one:
         one.server._may = lambda sender, urls: HelloReject("gone", removed=True)
         told = trio.Event()
@@ -535,7 +535,7 @@ async def test_a_removed_member_is_told_so_by_whom_it_dials() -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_a_hello_tells_where_its_sender_is_found() -> None:
+async def test_hello_carries_the_senders_urls() -> None:
     async with harness() as one:
         seen: list[tuple[int, tuple[str, ...]]] = []
 

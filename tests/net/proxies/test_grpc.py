@@ -1,4 +1,4 @@
-"""The proxy's namespace: which keys a request means, and which keys an answer names; and its streams."""
+"""The gRPC proxy: namespace rewriting of requests and responses, and stream flow control."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ KV = "/etcdserverpb.KV/"
     ((b"", b"\0"), (b"ns/", b"ns0")),
     ((b"\0", b"\0"), (b"ns/\0", b"ns0")),
 ])  # fmt: skip
-def test_an_interval_stays_behind_the_prefix(asked: tuple[bytes, bytes], meant: tuple[bytes, bytes]) -> None:
+def test_namespace_confines_ranges_to_prefix(asked: tuple[bytes, bytes], meant: tuple[bytes, bytes]) -> None:
     for path, kind in ((f"{KV}Range", rpc.RangeRequest), (f"{KV}DeleteRange", rpc.DeleteRangeRequest)):
         sent = kind.FromString(
             SPACE.request(path, kind(key=asked[0], range_end=asked[1]).SerializeToString())
@@ -56,12 +56,12 @@ def test_an_interval_stays_behind_the_prefix(asked: tuple[bytes, bytes], meant: 
     (f"{KV}DeleteRange", rpc.DeleteRangeRequest()),
     (f"{KV}Txn", rpc.TxnRequest(failure=[rpc.RequestOp(request_put=rpc.PutRequest())])),
 ])  # fmt: skip
-def test_no_key_is_refused_rather_than_taken_for_the_prefix(path: str, message: rpc.PutRequest) -> None:
+def test_namespace_rejects_empty_key(path: str, message: rpc.PutRequest) -> None:
     with pytest.raises(RpcError, match=EMPTY_KEY.message):
         SPACE.request(path, message.SerializeToString())
 
 
-def test_a_transaction_is_changed_at_every_depth() -> None:
+def test_namespace_rewrites_nested_transactions() -> None:
     inner = rpc.TxnRequest(
         compare=[rpc.Compare(key=b"c", range_end=b"\0")],
         success=[rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=b"d"))],
@@ -91,7 +91,7 @@ def test_a_transaction_is_changed_at_every_depth() -> None:
     assert [(one.key, one.value) for one in pairs] == [(b"k", b"ns/v")] * 4
 
 
-def test_events_and_a_leases_keys_lose_the_prefix_and_strangers_are_left_out() -> None:
+def test_namespace_strips_events_and_filters_lease_keys() -> None:
     event = kv.Event(kv=kv.KeyValue(key=b"ns/k"), prev_kv=kv.KeyValue(key=b"ns/k"))
     watch = rpc.WatchResponse(watch_id=3, events=[event, kv.Event(kv=kv.KeyValue(key=b"ns/m"))])
     told = rpc.WatchResponse.FromString(
@@ -105,8 +105,8 @@ def test_events_and_a_leases_keys_lose_the_prefix_and_strangers_are_left_out() -
     assert list(shown.keys) == [b"a", b"b"]
 
 
-def test_a_proxy_takes_no_port_but_its_own() -> None:
-    """A member's port for others stays free: one may run on the same machine, or another proxy."""
+def test_proxy_does_not_bind_peer_port() -> None:
+    """The peer port must stay free for a member or another proxy on the same host."""
     front = MemberConfig(listen_client_urls=("http://127.0.0.1:0",))
 
     async def test(world: World) -> None:
@@ -119,7 +119,7 @@ def test_a_proxy_takes_no_port_but_its_own() -> None:
     run_in_world(test)
 
 
-def test_locks_and_elections_are_keys_too() -> None:
+def test_namespace_rewrites_locks_and_elections() -> None:
     sent = lock.LockRequest.FromString(
         SPACE.request("/v3lockpb.Lock/Lock", lock.LockRequest(name=b"m", lease=9).SerializeToString())
     )
@@ -141,7 +141,7 @@ def test_locks_and_elections_are_keys_too() -> None:
 
 
 @pytest.mark.parametrize("path", sorted(METHODS))
-def test_an_empty_message_of_any_method_is_refused_or_stays_readable(path: str) -> None:
+def test_namespace_handles_empty_message_of_every_method(path: str) -> None:
     method = METHODS[path]
     try:
         method.request.FromString(SPACE.request(path, b""))
@@ -151,7 +151,7 @@ def test_an_empty_message_of_any_method_is_refused_or_stays_readable(path: str) 
 
 
 class _Endpoint:
-    """A client of the proxy's, and its connection: to an endpoint that takes nothing."""
+    """A fake upstream client and connection whose endpoint never reads."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -168,8 +168,8 @@ class _Endpoint:
     repay = cancel = pump
 
 
-def test_a_watcher_that_reads_late_is_sent_everything() -> None:
-    """A window's worth of small messages are many; that they wait here is no reason to end the stream."""
+def test_slow_watcher_receives_all_messages() -> None:
+    """One flow-control window holds many small messages; queuing them must not end the stream."""
     count = 9000
 
     class Watcher:
@@ -194,7 +194,7 @@ def test_a_watcher_that_reads_late_is_sent_everything() -> None:
     assert run_in_world(watch) == count
 
 
-def test_requests_that_the_endpoint_does_not_take_are_left_to_the_client() -> None:
+def test_blocked_upstream_applies_backpressure_to_client() -> None:
     class Eager:
         def __init__(self) -> None:
             self.metadata: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""The TCP proxy: turns, members that are down, ends of connections. In the simulated world."""
+"""The TCP proxy in simulation: round-robin, failed members and connection shutdown."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RETRY_SECONDS = 60.0
 
 
 class Member:
-    """A server that tells its name, then repeats what it hears until the client has finished."""
+    """A server that sends its name, then echoes its input once the client has finished sending."""
 
     def __init__(self, name: bytes, listener: Listener) -> None:
         self.name = name
@@ -62,7 +62,7 @@ class Scene:
         self.nursery.start_soon(proxy.run, await self.world.net.listen("0.0.0.0", 99))
 
     async def ask(self, words: bytes = b"hello") -> bytes:
-        """What the member says that the proxy has chosen; b"" when the proxy ends the connection."""
+        """Send data through the proxy and return the response; b"" if the proxy closes the connection."""
         connection = await self.world.net.connect("localhost", 99)
         said = b""
         try:
@@ -76,7 +76,7 @@ class Scene:
         return said
 
 
-def test_members_take_turns_and_both_directions_and_their_ends_are_passed_on() -> None:
+def test_proxy_round_robins_and_forwards_data_and_eof() -> None:
     async def body(world: World) -> None:
         async with trio.open_nursery() as nursery:
             scene = Scene(world, nursery)
@@ -92,7 +92,7 @@ def test_members_take_turns_and_both_directions_and_their_ends_are_passed_on() -
     run_in_world(body, seed=1)
 
 
-def test_a_member_that_is_down_is_left_out_until_it_answers_again() -> None:
+def test_failed_member_is_skipped_until_retry_succeeds() -> None:
     async def body(world: World) -> None:
         async with trio.open_nursery() as nursery:
             scene = Scene(world, nursery)
@@ -103,14 +103,14 @@ def test_a_member_that_is_down_is_left_out_until_it_answers_again() -> None:
             assert [await scene.ask() for _ in range(2)] == [b"2 heard hello"] * 2
             assert late.served == 0
             await world.clock.sleep(RETRY_SECONDS + 1)
-            assert late.served == 1  # it was asked whether it is there
+            assert late.served == 1  # the periodic probe
             assert sorted([await scene.ask() for _ in range(2)]) == [b"1 heard hello", b"2 heard hello"]
             nursery.cancel_scope.cancel()
 
     run_in_world(body, seed=2)
 
 
-def test_with_no_member_left_the_connection_ends_and_each_is_asked_again_for_the_next_client() -> None:
+def test_inactive_members_are_retried_when_none_is_active() -> None:
     async def body(world: World) -> None:
         async with trio.open_nursery() as nursery:
             scene = Scene(world, nursery)
@@ -123,7 +123,7 @@ def test_with_no_member_left_the_connection_ends_and_each_is_asked_again_for_the
     run_in_world(body, seed=3)
 
 
-def test_a_member_that_says_nothing_is_not_waited_for() -> None:
+def test_dial_to_unresponsive_member_times_out() -> None:
     sim = SimWorld(6, ("proxy", "gone"))
 
     async def main() -> None:
@@ -139,7 +139,7 @@ def test_a_member_that_says_nothing_is_not_waited_for() -> None:
     sim.run(main)
 
 
-def test_a_client_that_goes_is_told_to_the_member_and_gives_its_place_to_another() -> None:
+def test_client_disconnect_reaches_member_and_frees_slot() -> None:
     async def body(world: World) -> None:
         async with trio.open_nursery() as nursery:
             scene = Scene(world, nursery, most=1)
@@ -147,7 +147,7 @@ def test_a_client_that_goes_is_told_to_the_member_and_gives_its_place_to_another
             await scene.proxy(1)
             client = await world.net.connect("localhost", 99)
             assert await client.receive(100) == b"1"
-            assert await scene.ask() == b""  # one too many
+            assert await scene.ask() == b""  # over the connection limit
             client.close()
             await member.ended.wait()
             await world.clock.sleep(1)
@@ -157,7 +157,7 @@ def test_a_client_that_goes_is_told_to_the_member_and_gives_its_place_to_another
     run_in_world(body, seed=4)
 
 
-def test_a_proxy_needs_somewhere_to_go() -> None:
+def test_proxy_requires_an_endpoint() -> None:
     with pytest.raises(ValueError, match="at least one endpoint"):
         run_in_world(_no_endpoints, seed=5)
 

@@ -1,4 +1,4 @@
-"""The proxy of API 2 in front of simulated members: what it hands on, and what when they fail."""
+"""The v2 proxy in front of simulated members: forwarding and failover."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CONFIG = MemberConfig(
 
 
 class Scene:
-    """Members, a machine beside them, and proxies on it."""
+    """A cluster, and a separate host that runs proxies."""
 
     def __init__(self, cluster: Cluster, world: World, nursery: trio.Nursery) -> None:
         self.cluster = cluster
@@ -63,7 +63,7 @@ def before_members(test: Callable[[Scene], Awaitable[None]], size: int = 1) -> N
     sim.run(main)
 
 
-def test_requests_and_answers_are_handed_on() -> None:
+def test_proxy_forwards_requests_and_responses() -> None:
     async def test(scene: Scene) -> None:
         await scene.proxy()
         written = await scene.ask("/v2/keys/a", "PUT", "1")
@@ -78,7 +78,7 @@ def test_requests_and_answers_are_handed_on() -> None:
     before_members(test)
 
 
-def test_a_watch_begins_at_once_and_is_told_what_happens() -> None:
+def test_watch_headers_arrive_immediately_and_events_stream() -> None:
     async def test(scene: Scene) -> None:
         await scene.proxy()
         async with V2Client(scene.world, "localhost", 99) as client:
@@ -94,7 +94,7 @@ def test_a_watch_begins_at_once_and_is_told_what_happens() -> None:
     before_members(test)
 
 
-def test_a_watch_breaks_off_when_its_member_dies_and_the_proxy_goes_on() -> None:
+def test_member_crash_aborts_watch_but_not_proxy() -> None:
     async def test(scene: Scene) -> None:
         cluster, sim = scene.cluster, scene.cluster.sim
         await scene.proxy()
@@ -103,7 +103,7 @@ def test_a_watch_breaks_off_when_its_member_dies_and_the_proxy_goes_on() -> None
         head = await connection.receive(4096)
         assert head.startswith(b"HTTP/1.1 200 ")
         sim.kill(cluster.names[0])
-        assert not await connection.receive(4096)  # no last chunk: nobody takes this for an answer
+        assert not await connection.receive(4096)  # no final chunk, so the client sees truncation
         cluster.start_one(cluster.names[0])
         while cluster.leader() is None:
             await sim.sleep(0.05)
@@ -112,7 +112,7 @@ def test_a_watch_breaks_off_when_its_member_dies_and_the_proxy_goes_on() -> None
     before_members(test)
 
 
-def test_a_client_of_http_1_0_need_not_name_a_host() -> None:
+def test_http_1_0_request_needs_no_host_header() -> None:
     async def test(scene: Scene) -> None:
         await scene.proxy()
         connection = await Dialer(scene.world).dial(PROXY)
@@ -122,7 +122,7 @@ def test_a_client_of_http_1_0_need_not_name_a_host() -> None:
     before_members(test)
 
 
-def test_there_are_no_more_clients_than_connections_to_members_for_them() -> None:
+def test_client_limit_reserves_descriptors_for_upstreams() -> None:
     async def test(scene: Scene) -> None:
         scene.world = replace(scene.world, descriptors=OWN_DESCRIPTORS + 16 + 8 + 4)
         await scene.proxy()
@@ -137,7 +137,7 @@ def test_there_are_no_more_clients_than_connections_to_members_for_them() -> Non
     before_members(test)
 
 
-def test_a_readonly_proxy_takes_nothing_but_get() -> None:
+def test_readonly_proxy_allows_only_get() -> None:
     async def test(scene: Scene) -> None:
         await scene.proxy(replace(CONFIG, proxy=ProxyMode(mode="readonly")))
         for method in ("PUT", "POST", "DELETE", "HEAD"):
@@ -147,7 +147,7 @@ def test_a_readonly_proxy_takes_nothing_but_get() -> None:
     before_members(test)
 
 
-def test_members_that_die_are_passed_over_and_asked_as_soon_as_they_are_back() -> None:
+def test_proxy_skips_crashed_members_and_uses_them_after_restart() -> None:
     async def test(scene: Scene) -> None:
         cluster, sim = scene.cluster, scene.cluster.sim
         await scene.proxy()
@@ -156,7 +156,7 @@ def test_members_that_die_are_passed_over_and_asked_as_soon_as_they_are_back() -
             answer = await scene.ask("/version")
             assert answer.status == 200
         sim.kill(cluster.names[2])
-        await sim.sleep(1)  # its connections have ended, so that nobody asks it
+        await sim.sleep(1)  # until the pooled connections have closed
         answer = await scene.ask("/v2/keys/a", "PUT", "1")
         assert answer.status == 502
         assert answer.body == b'{"message":"httpproxy: unable to get response from 3 endpoint(s)"}'
@@ -169,8 +169,8 @@ def test_members_that_die_are_passed_over_and_asked_as_soon_as_they_are_back() -
     before_members(test, 3)
 
 
-def test_a_write_that_may_have_been_done_is_not_asked_for_again() -> None:
-    """Two members that hang up without an answer: a read is tried at both, a write at one alone."""
+def test_write_with_unknown_outcome_is_not_retried() -> None:
+    """Both members close without responding: a read is tried on both, a write on only one."""
     asked: list[str] = []
 
     async def serve(connection: Connection) -> None:
@@ -199,14 +199,14 @@ def test_a_write_that_may_have_been_done_is_not_asked_for_again() -> None:
             assert (await ask(dialer, PROXY, "/v2/keys/a")).status == 502
             answer = await ask(dialer, PROXY, "/v2/keys/a", method="POST", form="value=1")
             assert answer.status == 502
-            assert b"may have been done" in answer.body
+            assert b"may have been applied" in answer.body
             nursery.cancel_scope.cancel()
 
     run_in_world(body)
     assert asked == ["GET", "GET", "POST"]
 
 
-def test_a_proxy_remembers_the_members() -> None:
+def test_proxy_persists_peer_urls() -> None:
     async def test(scene: Scene) -> None:
         with trio.CancelScope() as first:
             async with trio.open_nursery() as nursery:
@@ -220,7 +220,7 @@ def test_a_proxy_remembers_the_members() -> None:
     before_members(test)
 
 
-def test_what_a_directory_holds_decides_before_the_flag() -> None:
+def test_data_directory_overrides_proxy_flag() -> None:
     async def body(world: World) -> None:
         await trio.lowlevel.checkpoint()
         member = replace(CONFIG, proxy=ProxyMode())

@@ -1,4 +1,4 @@
-"""The real backend, where another process has its file open, too."""
+"""The LMDB backend: readers in other processes, and blocking calls."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ with lmdb.open(sys.argv[1], subdir=False, readonly=True, map_size=1 << 30).begin
 """
 
 
-def test_a_reader_that_was_killed_does_not_make_the_file_grow_for_ever(tmp_path: Path) -> None:
+def test_killed_reader_does_not_cause_unbounded_growth(tmp_path: Path) -> None:
     path = tmp_path / "backend"
     backend = RealBackend(str(path), DiskThreads(1))
 

@@ -1,4 +1,4 @@
-"""What the real ports do beyond the contract: modes, closing in the middle of things, names, limits."""
+"""Behavior of the real ports beyond the contract: file modes, concurrent close, host names and limits."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def mode_of(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-async def test_folders_and_files_are_private(world: World, tmp_path: Path) -> None:
+async def test_directories_and_files_are_private(world: World, tmp_path: Path) -> None:
     world.disk.make_dirs(str(tmp_path / "a" / "b"))
     world.disk.open(str(tmp_path / "a" / "file"), create=True).close()
     world.disk.write_atomic(str(tmp_path / "a" / "whole"), b"x")
@@ -59,7 +59,7 @@ sys.stdin.readline()
 """
 
 
-def test_a_lock_keeps_other_processes_out(tmp_path: Path) -> None:
+def test_lock_excludes_other_processes(tmp_path: Path) -> None:
     path = str(tmp_path / "lock")
     command = [sys.executable, "-c", _HOLDER, path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:
@@ -67,13 +67,13 @@ def test_a_lock_keeps_other_processes_out(tmp_path: Path) -> None:
         assert holder.stdout.readline() == "held\n"
         with pytest.raises(BlockingIOError):
             RealDisk().lock(path)
-        holder.stdin.write("let go\n")
+        holder.stdin.write("release\n")
         holder.stdin.flush()
         assert holder.stdout.readline() == "released\n"
         RealDisk().lock(path).release()
 
 
-async def test_a_file_closed_during_a_sync_waits_for_it(world: World, tmp_path: Path) -> None:
+async def test_close_is_deferred_until_sync_finishes(world: World, tmp_path: Path) -> None:
     file = world.disk.open(str(tmp_path / "file"), create=True)
     entered, leave = threading.Event(), threading.Event()
 
@@ -93,7 +93,7 @@ async def test_a_file_closed_during_a_sync_waits_for_it(world: World, tmp_path: 
     file.close()
 
 
-async def test_persisting_nothing_is_harmless(world: World, tmp_path: Path) -> None:
+async def test_persisting_empty_data_is_a_no_op(world: World, tmp_path: Path) -> None:
     file = world.disk.open(str(tmp_path / "file"), create=True)
     await file.persist(0, b"")
     assert file.size() == 0
@@ -116,7 +116,7 @@ _HOSTS = ["localhost", "127.0.0.1", "", "0.0.0.0", *(["[::1]"] if _has_ipv6() el
 
 
 @pytest.mark.parametrize("host", _HOSTS)
-async def test_hosts_in_every_spelling(world: World, host: str) -> None:
+async def test_listen_and_connect_accept_all_host_forms(world: World, host: str) -> None:
     listener = await world.net.listen(host, 0)
     target = "127.0.0.1" if host in ("", "0.0.0.0") else host
     client = await world.net.connect(target, port_of(listener.address))
@@ -128,12 +128,12 @@ async def test_hosts_in_every_spelling(world: World, host: str) -> None:
         thing.close()
 
 
-async def test_an_impossible_host_is_an_os_error(world: World) -> None:
+async def test_invalid_host_name_raises_os_error(world: World) -> None:
     with pytest.raises(OSError, match="not a host name"):
         await world.net.connect("a..b", 1)
 
 
-async def test_connections_do_not_wait_for_more_to_send(world: World) -> None:
+async def test_connections_set_tcp_nodelay(world: World) -> None:
     listener = await world.net.listen("127.0.0.1", 0)
     client = await world.net.connect("127.0.0.1", port_of(listener.address))
     server = await listener.accept()
@@ -143,7 +143,7 @@ async def test_connections_do_not_wait_for_more_to_send(world: World) -> None:
     listener.close()
 
 
-async def test_clients_who_ask_for_much_together_leave_turns_to_everybody_else(world: World) -> None:
+async def test_poller_yields_between_slow_requests(world: World) -> None:
     listener = await world.net.listen("127.0.0.1", 0)
     clients = [await world.net.connect("127.0.0.1", port_of(listener.address)) for _ in range(20)]
     servers = [await listener.accept() for _ in clients]
@@ -151,7 +151,7 @@ async def test_clients_who_ask_for_much_together_leave_turns_to_everybody_else(w
     heard_in: list[int] = []
 
     def take(data: bytes) -> bool:
-        time.sleep(0.006)  # so long does it take to answer
+        time.sleep(0.006)  # a slow request
         heard_in.append(turns)
         return False
 
@@ -164,7 +164,7 @@ async def test_clients_who_ask_for_much_together_leave_turns_to_everybody_else(w
         while len(heard_in) < len(clients):
             turns += 1
             await trio.lowlevel.checkpoint()
-    assert max(Counter(heard_in).values()) <= 4  # two in a turn, and turns are taken in any order
+    assert max(Counter(heard_in).values()) <= 4  # two per iteration, and task order is random
     for connection in (*clients, *servers):
         connection.close()
     listener.close()
@@ -174,13 +174,13 @@ def _tcp_connections() -> list[list[str]]:
     return [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
 
 
-async def test_the_kernel_asks_the_other_end_for_a_sign_of_life(world: World) -> None:
+async def test_connections_enable_tcp_keepalive(world: World) -> None:
     listener = await world.net.listen("127.0.0.1", 0)
     client = await world.net.connect("127.0.0.1", port_of(listener.address))
     server = await listener.accept()
     ends = [f"0100007F:{port_of(end.remote):04X}" for end in (client, server)]
     timers = [row[5][:3] for row in _tcp_connections() if sorted(row[1:3]) == sorted(ends)]
-    assert timers == ["02:", "02:"]  # that of keep-alive; 00: none runs
+    assert timers == ["02:", "02:"]  # 02: keepalive timer; 00: no timer
     for thing in (client, server, listener):
         thing.close()
 
@@ -189,7 +189,7 @@ async def test_a_cancelled_connect_leaves_no_socket(world: World) -> None:
     with trio.CancelScope() as scope:
         scope.cancel()
         await world.net.connect("127.0.0.1", 1)
-    assert scope.cancelled_caught  # an unclosed socket would be a warning, and so an error
+    assert scope.cancelled_caught  # an unclosed socket would raise a ResourceWarning
 
 
 @pytest.fixture
@@ -216,7 +216,7 @@ async def test_accepting_survives_a_shortage_of_descriptors(world: World) -> Non
 
 
 class _Unlucky(socket.socket):
-    """The network of its next client goes down before it is accepted."""
+    """A listener whose first accept fails with ENETDOWN."""
 
     lucky = False
 
@@ -227,7 +227,7 @@ class _Unlucky(socket.socket):
         raise OSError(errno.ENETDOWN, "network is down")
 
 
-async def test_accepting_goes_on_when_the_kernel_reports_a_fault_of_the_network(world: World) -> None:
+async def test_accept_retries_after_network_error(world: World) -> None:
     unlucky = _Unlucky()
     unlucky.bind(("127.0.0.1", 0))
     unlucky.listen()
@@ -239,20 +239,20 @@ async def test_accepting_goes_on_when_the_kernel_reports_a_fault_of_the_network(
         thing.close()
 
 
-# -- the rest -------------------------------------------------------------------------------------
+# -- randomness and logging -----------------------------------------------------------------------
 
 
-def test_a_world_without_a_seed_draws_one() -> None:
+def test_rng_without_seed_is_random() -> None:
     assert RealRng().seed != RealRng().seed
     assert RealRng(5).stream("a").random() == RealRng(5).stream("a").random()
     assert RealRng(5).stream("a").random() != RealRng(5).stream("b").random()
 
 
-def test_log_lines_go_where_they_are_told() -> None:
+def test_log_lines_go_to_write_log() -> None:
     lines: list[str] = []
     world = real_world("n1", write_log=lines.append, log_level="warn")
     world.probe.log("info", "not this")
     world.probe.log("warn", "this", number=1)
     assert len(lines) == 1
     assert '"msg":"this","number":1' in lines[0]
-    assert world.environment  # the process's own
+    assert world.environment  # defaults to the process's environment

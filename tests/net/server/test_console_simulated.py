@@ -1,4 +1,4 @@
-"""The console in the simulated world: the same members, asked as the page asks them."""
+"""Tests for the console's endpoints in simulated clusters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
 from ..test_membership import in_cluster, leader_of
-from .http_desk import Client
+from .http_harness import Client
 
 OWN = "X-Tercet-Console: 1"
 
@@ -28,18 +28,18 @@ async def ask(sim: SimWorld, name: str, path: str) -> tuple[int, dict[str, str],
 
 
 async def look(sim: SimWorld, name: str) -> dict[str, Any]:
-    await sim.sleep(1)  # an answer is good for so long
+    await sim.sleep(1)  # let the cached status expire
     status, _, body = await ask(sim, name, "/ui/cluster")
     assert status == 200
     return dict(json.loads(body))
 
 
-def test_any_member_tells_of_all_and_of_those_that_are_gone() -> None:
+def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         first, last = (name for name in cluster.names if name != leader)
         view = await look(sim, first)
-        assert view["outlook"] == "All is well: the cluster bears the loss of 1 member."
+        assert view["outlook"] == "Healthy: 3 of 3 voters up; tolerates 1 failure."
         assert [member["name"] for member in view["members"]] == sorted(cluster.names)
         sim.kill(last)
         view = await look(sim, first)
@@ -47,12 +47,12 @@ def test_any_member_tells_of_all_and_of_those_that_are_gone() -> None:
         assert [member["name"] for member in view["members"] if member["state"] is None] == [last]
         sim.kill(leader)
         view = await look(sim, first)
-        assert view["outlook"].startswith("Writes have stopped: 1 of 3 members answer")
+        assert view["outlook"].startswith("Quorum lost: 1 of 3 voters up")
 
     in_cluster(test, enable_ui=True)
 
 
-def test_the_recording_tells_of_the_election_and_of_the_member_that_fell_silent() -> None:
+def test_live_trace_shows_the_election_and_the_unreachable_member() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
         asked = next(name for name in cluster.names if name != leader)
@@ -65,7 +65,7 @@ def test_the_recording_tells_of_the_election_and_of_the_member_that_fell_silent(
         trace = read_trace(body)
         assert status == 200
         notes = [record.text for record in trace.records if isinstance(record, Note)]
-        assert notes == [f"{leader} does not answer"]
+        assert notes == [f"{leader} is unreachable"]
         happened = [record for record in trace.records if isinstance(record, Step) and record.sequence]
         roles = [(record.node, record.effects.soft_state) for record in happened]
         assert len({node for node, state in roles if state is not None and state.role == Role.LEADER}) == 2

@@ -1,4 +1,4 @@
-"""HTTP/1.1 on the client port and the peer port, byte for byte as a client sees it."""
+"""Byte-level tests for HTTP/1.1 on the client and peer ports."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import BODY_BYTES_MAX, make_http1_handler
 
-from .http_desk import Client, Machine, Methods, Node, open_door
+from .http_harness import Client, Machine, Methods, Node, open_door
 
 
 @asynccontextmanager
 async def serving(
     node: Node, methods: Methods | None, version: str = "3.4.35", streams: int = 0
 ) -> AsyncIterator[Callable[[], Awaitable[Client]]]:
-    """Serve; gives a function that connects."""
+    """Start a server and yield a connect function."""
     config = MemberConfig(reported_version=version, max_concurrent_streams=streams)
     world = real_world("n1", log_level="error", environment={})
     async with open_door(world, make_http1_handler(node, config, methods)) as connect:
@@ -39,7 +39,7 @@ async def ask(node: Node, method: str, path: str, body: bytes = b"", version: st
         return await client.answer()
 
 
-async def test_version_and_unknown_pages() -> None:
+async def test_version_and_unknown_paths() -> None:
     status, headers, body = await ask(Node(), "GET", "/version")
     assert (status, body) == (200, b'{"etcdserver":"3.4.35","etcdcluster":"3.4.0"}')
     assert headers["content-type"] == "application/json"
@@ -70,13 +70,13 @@ async def test_health(node: Node, path: str, status: int, body: bytes) -> None:
     assert (await ask(node, "GET", path))[::2] == (status, body)
 
 
-async def test_health_gives_its_reason_from_version_3_5_on() -> None:
+async def test_health_includes_the_reason_since_version_3_5() -> None:
     assert (await ask(Node(), "GET", "/health", version="3.5.9"))[2] == b'{"health":"true","reason":""}'
     body = (await ask(Node(leader_id=0), "GET", "/health", version="3.5.9"))[2]
     assert json.loads(body) == {"health": "false", "reason": "RAFT NO LEADER"}
 
 
-async def test_metrics_are_etcds() -> None:
+async def test_metrics_use_etcds_names() -> None:
     status, headers, body = await ask(Node(), "GET", "/metrics")
     assert status == 200
     assert headers["content-type"].startswith("text/plain; version=0.0.4")
@@ -86,7 +86,7 @@ async def test_metrics_are_etcds() -> None:
     assert "etcd_debugging_mvcc_keys_total 3.0" in lines
 
 
-async def test_a_unary_call_through_the_gateway() -> None:
+async def test_gateway_serves_a_unary_call() -> None:
     methods = Methods()
     async with serving(Node(), methods) as connect:
         client = await connect()
@@ -101,7 +101,7 @@ async def test_a_unary_call_through_the_gateway() -> None:
     assert "token" not in methods.seen[1][1]
 
 
-async def test_an_empty_authorization_is_a_token_too() -> None:
+async def test_empty_authorization_header_is_passed_as_a_token() -> None:
     methods = Methods()
     async with serving(Node(), methods) as connect:
         client = await connect()
@@ -110,7 +110,7 @@ async def test_an_empty_authorization_is_a_token_too() -> None:
     assert methods.seen[0][1]["token"] == ""
 
 
-async def test_a_handler_may_answer_later() -> None:
+async def test_handler_may_respond_later() -> None:
     methods = Methods()
     async with serving(Node(), methods) as connect:
         client = await connect()
@@ -137,7 +137,7 @@ async def test_a_handler_may_answer_later() -> None:
     ("POST", "/v3alpha/kv/range", b"{}", 404, b"404 page not found\n"),
     ("POST", "/v3/watch", b"{", 500, b'"code":2}'),
 ])  # fmt: skip
-async def test_what_the_gateway_refuses(
+async def test_gateway_rejects_invalid_requests(
     method: str, path: str, sent: bytes, status: int, part: bytes
 ) -> None:
     found, _, body = await ask(Node(), method, path, sent)
@@ -145,13 +145,13 @@ async def test_what_the_gateway_refuses(
     assert part in body
 
 
-async def test_a_keep_alive_stream_ends_with_its_body() -> None:
+async def test_keepalive_stream_ends_with_the_request_body() -> None:
     status, _, body = await ask(Node(), "POST", "/v3/lease/keepalive", b'{"ID":"7"}{"ID":8}')
     assert status == 200
     assert body == b'{"result":{"ID":"7","TTL":"9"}}\n{"result":{"ID":"8","TTL":"9"}}\n'
 
 
-async def test_a_failure_inside_a_stream_is_its_last_line_and_before_it_a_status() -> None:
+async def test_stream_error_is_the_last_line_or_else_the_http_status() -> None:
     status, _, body = await ask(Node(), "POST", "/v3/lease/keepalive", b'{"ID":7}{"ID":666}')
     assert status == 200
     assert json.loads(body.splitlines()[1])["error"]["http_code"] == 404
@@ -159,7 +159,7 @@ async def test_a_failure_inside_a_stream_is_its_last_line_and_before_it_a_status
     assert (status, json.loads(body)["error"]["grpc_code"]) == (404, 5)
 
 
-async def test_a_watch_goes_on_after_its_body_and_ends_with_the_client() -> None:
+async def test_watch_outlives_the_request_body_and_ends_on_disconnect() -> None:
     methods = Methods()
     async with serving(Node(), methods) as connect:
         client = await connect()
@@ -170,14 +170,14 @@ async def test_a_watch_goes_on_after_its_body_and_ends_with_the_client() -> None
         await methods.watch_ended.wait()
 
 
-async def test_a_call_that_may_wait_is_answered_like_any_other() -> None:
+async def test_blocking_method_responds_like_a_plain_unary_call() -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         for name, expected in [
             (b"free", (200, {"key": "ZnJlZQ=="})),
             (b"refused", (404, 5)),
             (b"finished", (503, 14)),
-        ]:  # on one connection: it stays usable
+        ]:  # the connection stays usable
             await client.send("POST", "/v3/lock/lock", b'{"name":"%s"}' % b64encode(name))
             status, headers, body = await client.answer()
             found = json.loads(body)
@@ -185,7 +185,7 @@ async def test_a_call_that_may_wait_is_answered_like_any_other() -> None:
             assert headers["content-type"] == "application/json"
 
 
-async def test_a_call_that_waits_ends_with_its_client() -> None:
+async def test_blocking_call_is_cancelled_on_disconnect() -> None:
     methods = Methods()
     async with serving(Node(), methods) as connect:
         client = await connect()
@@ -196,7 +196,7 @@ async def test_a_call_that_waits_ends_with_its_client() -> None:
         await methods.lock_ended.wait()
 
 
-async def test_calls_beyond_the_bound_on_streams_wait_and_are_dropped_with_their_clients() -> None:
+async def test_calls_over_the_stream_limit_wait_and_are_dropped_on_disconnect() -> None:
     methods = Methods()
     async with serving(Node(), methods, streams=1) as connect:
         watcher, leaver, stayer = [await connect() for _ in range(3)]
@@ -211,7 +211,7 @@ async def test_calls_beyond_the_bound_on_streams_wait_and_are_dropped_with_their
         assert [key for key, _ in methods.seen] == [b"b"]
 
 
-async def test_http_1_0_gets_a_whole_answer_and_the_end() -> None:
+async def test_http_1_0_gets_an_unchunked_response_and_a_close() -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/lease/revoke", b"{}", version="1.0")
@@ -228,14 +228,14 @@ async def test_http_1_0_gets_a_whole_answer_and_the_end() -> None:
     ("GET", "/..", "/"),
     ("GET", "/a//b%20c", "/a/b%20c"),
 ])  # fmt: skip
-async def test_an_untidy_path_is_sent_to_the_tidy_one(method: str, path: str, target: str) -> None:
+async def test_non_canonical_path_is_redirected(method: str, path: str, target: str) -> None:
     status, headers, body = await ask(Node(), method, path)
     assert (status, headers["location"]) == (301, target)
     shown = target.replace("&", "&amp;")
     assert body == (f'<a href="{shown}">Moved Permanently</a>.\n\n'.encode() if method == "GET" else b"")
 
 
-async def test_what_cannot_be_read_behind_a_streams_first_request_ends_its_requests() -> None:
+async def test_parse_error_after_the_first_stream_request_ends_the_input() -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/lease/keepalive", b'{"ID":5} x')
@@ -252,7 +252,7 @@ async def test_head_has_no_body() -> None:
         assert (await client.answer())[0] == 200
 
 
-async def test_a_waiting_client_is_told_to_continue() -> None:
+async def test_expect_header_gets_100_continue() -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/range", b"", "Content-Length: 2", "Expect: 100-continue")
@@ -261,14 +261,14 @@ async def test_a_waiting_client_is_told_to_continue() -> None:
         assert (await client.answer())[0] == 200
 
 
-async def test_a_body_beyond_the_limit_ends_the_connection() -> None:
+async def test_oversized_body_gets_413() -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         await client.send("POST", "/v3/kv/put", b"", f"Content-Length: {BODY_BYTES_MAX + 1}")
         async with trio.open_nursery() as nursery:
 
             async def send() -> None:
-                with contextlib.suppress(OSError):  # the server has ended the connection
+                with contextlib.suppress(OSError):  # the server closed the connection
                     await client.connection.send_all(bytes(BODY_BYTES_MAX + 1))
 
             nursery.start_soon(send)
@@ -280,7 +280,7 @@ async def test_a_body_beyond_the_limit_ends_the_connection() -> None:
     b"GET / HTTP/1.1\r\nHost: x\r\nContent-Length: -1\r\n\r\n",
     b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
 ])  # fmt: skip
-async def test_garbage_is_a_400_and_the_end(garbage: bytes) -> None:
+async def test_malformed_request_gets_a_client_error(garbage: bytes) -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         await client.connection.send_all(garbage)
@@ -288,7 +288,7 @@ async def test_garbage_is_a_400_and_the_end(garbage: bytes) -> None:
         assert (await client.until(b"\r\n")).startswith(b"HTTP/1.1 4")
 
 
-async def test_a_client_that_goes_in_the_middle_is_forgotten() -> None:
+async def test_disconnect_in_mid_request_does_not_affect_other_clients() -> None:
     async with serving(Node(), Methods()) as connect:
         for text in (b"GET /ver", b"POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{"):
             client = await connect()
@@ -299,7 +299,7 @@ async def test_a_client_that_goes_in_the_middle_is_forgotten() -> None:
         assert (await client.answer())[0] == 200
 
 
-async def test_the_peer_port_tells_version_and_members_only() -> None:
+async def test_peer_port_serves_only_version_and_members() -> None:
     async with serving(Node(), None) as connect:
         client = await connect()
         await client.send("GET", "/members")

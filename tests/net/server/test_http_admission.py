@@ -1,4 +1,4 @@
-"""Origins, host names, and the pages for operators."""
+"""Tests for Origin and Host checks and for the operator endpoints."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler, make_metrics_handler
 from tercet.net.server.http.cors import host_name
 
-from .http_desk import Client, Methods, Node, open_door
+from .http_harness import Client, Methods, Node, open_door
 
 
 @asynccontextmanager
@@ -31,7 +31,7 @@ async def serving(
 LISTED = MemberConfig(host_whitelist=("x", "example.com"), cors=("http://a.b:80",))
 
 
-async def test_a_host_that_nobody_allowed_is_misdirected() -> None:
+async def test_unlisted_host_gets_421() -> None:
     log: list[str] = []
     async with serving(MemberConfig(host_whitelist=("example.com",)), log=log) as connect:
         client = await connect()
@@ -43,7 +43,7 @@ async def test_a_host_that_nobody_allowed_is_misdirected() -> None:
         assert json.loads(log[0])["msg"] == "rejecting HTTP request to prevent DNS rebinding attacks"
 
 
-async def test_over_tls_any_host_will_do() -> None:
+async def test_any_host_is_allowed_over_tls() -> None:
     async with serving(MemberConfig(host_whitelist=("example.com",)), secure=True) as connect:
         client = await connect()
         await client.send("GET", "/version")
@@ -53,11 +53,11 @@ async def test_over_tls_any_host_will_do() -> None:
 @pytest.mark.parametrize(("header", "name"), [
     ("a:1", "a"), ("a", "a"), ("[::1]:2379", "::1"), ("[::1]", "::1"), ("", ""), ("127.0.0.1:8", "127.0.0.1"),
 ])  # fmt: skip
-def test_the_name_in_a_host_header(header: str, name: str) -> None:
+def test_host_name_strips_port_and_brackets(header: str, name: str) -> None:
     assert host_name(header) == name
 
 
-async def test_only_listed_origins_may_read_answers() -> None:
+async def test_only_listed_origins_get_cors_headers() -> None:
     async with serving(LISTED) as connect:
         client = await connect()
         for origin, allowed in (("http://a.b:80", "http://a.b:80"), ("http://c.d", None), ("", None)):
@@ -83,7 +83,7 @@ async def test_reject_cross_origin_executes_no_foreign_request(origin: str, acce
     assert bool(methods.seen) is accepted
 
 
-async def test_the_log_level_can_be_changed_while_running() -> None:
+async def test_log_level_can_be_changed_at_runtime() -> None:
     async with serving(MemberConfig()) as connect:
         client = await connect()
         for method, body, status, text in (
@@ -98,7 +98,7 @@ async def test_the_log_level_can_be_changed_while_running() -> None:
             assert (answer[0], answer[2]) == (status, text)
 
 
-async def test_what_a_member_says_of_its_raft() -> None:
+async def test_debug_vars_reports_the_raft_status() -> None:
     async with serving(MemberConfig()) as connect:
         client = await connect()
         await client.send("GET", "/debug/vars")
@@ -112,14 +112,14 @@ async def test_what_a_member_says_of_its_raft() -> None:
     ("/health", 200), ("/livez", 200), ("/readyz?verbose", 200), ("/livez/serializable_read", 200),
     ("/version", 404), ("/v3/kv/range", 404), ("/debug/vars", 404),
 ])  # fmt: skip
-async def test_the_address_for_metrics_tells_health_and_nothing_else(path: str, status: int) -> None:
+async def test_metrics_listener_serves_health_checks_but_no_api(path: str, status: int) -> None:
     async with serving(MemberConfig(), metrics=True) as connect:
         client = await connect()
         await client.send("GET", path)
         assert (await client.answer())[0] == status
 
 
-async def test_metrics_that_never_happened_are_zero_and_not_missing() -> None:
+async def test_unused_metrics_are_reported_as_zero() -> None:
     async with serving(MemberConfig(), metrics=True) as connect:
         client = await connect()
         await client.send("GET", "/metrics")
@@ -132,7 +132,7 @@ async def test_metrics_that_never_happened_are_zero_and_not_missing() -> None:
         assert line in text.splitlines()
 
 
-async def test_the_gateway_can_be_switched_off() -> None:
+async def test_gateway_can_be_disabled() -> None:
     async with serving(MemberConfig(enable_grpc_gateway=False)) as connect:
         client = await connect()
         for path, status in (("/v3/kv/range", 404), ("/version", 405), ("/health", 405)):

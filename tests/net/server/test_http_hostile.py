@@ -1,4 +1,4 @@
-"""HTTP/1.1 requests that fuzzing found: what a client sends may end its connection, never the member."""
+"""Regression tests from HTTP/1.1 fuzzing: bad input may close its connection but never stop the member."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tercet.net.server.call import StreamCall
 from tercet.net.server.gateway.json_codec import InputError, documents, from_json
 from tercet.net.server.http.connection import make_http1_handler
 
-from .http_desk import Methods, Node
+from .http_harness import Methods, Node
 from .test_http import ask, serving
 
 
 @pytest.mark.parametrize(("path", "status"), [("/v3/nope", 404), ("/v3/kv/put", 405), ("/nope", 404)])
-async def test_a_refused_head_request_is_answered_without_a_body(path: str, status: int) -> None:
+async def test_rejected_head_request_gets_no_body(path: str, status: int) -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         await client.send("HEAD", path)
@@ -31,7 +31,7 @@ async def test_a_refused_head_request_is_answered_without_a_body(path: str, stat
         assert (await client.until(b"\r\n")).startswith(b"HTTP/1.1 200 ")
 
 
-async def test_a_head_request_with_a_broken_body_is_refused_without_a_body() -> None:
+async def test_head_request_with_a_malformed_body_gets_400_without_a_body() -> None:
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         request = b"HEAD /x HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n"
@@ -42,7 +42,7 @@ async def test_a_head_request_with_a_broken_body_is_refused_without_a_body() -> 
 
 
 @pytest.mark.parametrize("path", ["/metrics", "/version", "/v3/kv/range", "x:1"])
-async def test_connect_is_refused_on_every_path(path: str) -> None:
+async def test_connect_is_rejected_on_every_path(path: str) -> None:
     status, headers, body = await ask(Node(), "CONNECT", path)
     assert (status, headers["connection"], body) == (405, "close", b"Method Not Allowed\n")
 
@@ -54,12 +54,12 @@ async def test_connect_is_refused_on_every_path(path: str) -> None:
     (b"[" * 100_000, "exceeded max depth"),
     (b'{"sort_order":"\\ud800"}', 'unknown value "?" for enum etcdserverpb.RangeRequest_SortOrder'),
 ])  # fmt: skip
-async def test_a_body_that_python_cannot_hold_is_a_bad_request(body: bytes, error: str) -> None:
+async def test_body_that_exceeds_parser_limits_gets_400(body: bytes, error: str) -> None:
     status, _, answer = await ask(Node(), "POST", "/v3/kv/range", body)
     assert (status, json.loads(answer)) == (400, {"error": error, "message": error, "code": 3})
 
 
-def test_long_numbers_are_an_input_error_wherever_they_stand() -> None:
+def test_oversized_numbers_and_nesting_raise_input_error() -> None:
     with pytest.raises(InputError, match="too many digits"):
         list(documents("1 " + "7" * 6000))
     with pytest.raises(InputError):
@@ -67,7 +67,7 @@ def test_long_numbers_are_an_input_error_wherever_they_stand() -> None:
 
 
 class Leaving:
-    """A connection whose client asks for a stream and then is gone while we write."""
+    """A connection whose writes fail with a broken pipe."""
 
     remote = "10.0.0.9:4711"
 
@@ -88,7 +88,7 @@ class Leaving:
 
 
 class Nested(Methods):
-    """Its watch sends from a nursery of its own, as the real one does."""
+    """Services whose watch handler opens a nursery, as the real one does."""
 
     async def _watch(self, call: StreamCall) -> None:
         async with trio.open_nursery() as nursery:
@@ -97,7 +97,7 @@ class Nested(Methods):
 
 
 @pytest.mark.parametrize("methods", [Methods, Nested])
-async def test_a_client_that_leaves_in_the_middle_of_a_stream_ends_only_its_connection(
+async def test_disconnect_in_mid_stream_ends_only_that_connection(
     methods: Callable[[], Methods],
 ) -> None:
     world = real_world("n1", log_level="error", environment={})
@@ -111,7 +111,7 @@ async def test_a_client_that_leaves_in_the_middle_of_a_stream_ends_only_its_conn
 
 
 class Half(Leaving):
-    """A connection whose client ends its side while the head of a stream is being written."""
+    """A connection that half-closes while the response headers are being written."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -129,7 +129,7 @@ class Half(Leaving):
         return b""
 
 
-async def test_nothing_follows_a_head_that_could_not_be_written() -> None:
+async def test_nothing_is_sent_after_an_interrupted_header_write() -> None:
     world = real_world("n1", log_level="error", environment={})
     handler = make_http1_handler(Node(), MemberConfig(), Methods())
     body = b'{"create_request":{"key":"AA=="}}'
@@ -140,8 +140,8 @@ async def test_nothing_follows_a_head_that_could_not_be_written() -> None:
     assert connection.sent == b""
 
 
-async def test_a_malformed_header_is_refused_without_showing_it() -> None:
-    """It may hold a token, and logs of proxies keep answers."""
+async def test_malformed_header_is_rejected_without_echoing_it() -> None:
+    """The header may contain a token, and proxies log responses."""
     async with serving(Node(), Methods()) as connect:
         client = await connect()
         request = b"GET /version HTTP/1.1\r\nHost: x\r\nAuthorization secret-token\r\n\r\n"
@@ -149,4 +149,4 @@ async def test_a_malformed_header_is_refused_without_showing_it() -> None:
         assert (await client.until(b"\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
         await client.until(b"illegal header line")
         assert await client.ended()
-        assert client.buffer.strip() == b""  # neither the token nor Python's name for bytes
+        assert client.buffer.strip() == b""  # neither the token nor a bytes repr

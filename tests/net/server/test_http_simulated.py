@@ -1,4 +1,4 @@
-"""The same HTTP code in the simulated world: time there costs nothing, so patience can be tested."""
+"""Tests for HTTP timeouts and determinism, in virtual time."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tercet.net.server.http.handlers import Handlers, Request, Response
 from tercet.net.world import Connection, World
 from tercet.sim.contract_runner import run_in_world
 
-from .http_desk import Methods, Node
+from .http_harness import Methods, Node
 
 
 async def _serve(world: World, nursery: trio.Nursery) -> Connection:
-    """Serve one connection in this world; gives the client's end."""
+    """Serve one connection and return the client's end."""
     handler = make_http1_handler(Node(), MemberConfig(), Methods())
     listener = await world.net.listen("0.0.0.0", 80)
 
@@ -42,14 +42,14 @@ async def _talk(world: World) -> list[Any]:
     return seen
 
 
-def test_a_silent_client_is_let_go_after_the_idle_time() -> None:
+def test_idle_client_is_disconnected_after_the_timeout() -> None:
     answer, end, waited = run_in_world(_talk, seed=5)
     assert answer.endswith(b'{"etcdserver":"3.4.35","etcdcluster":"3.4.0"}')
     assert end == b""
     assert IDLE_SECONDS <= waited <= 1.5 * IDLE_SECONDS
 
 
-def test_two_runs_of_a_seed_send_the_same_bytes() -> None:
+def test_same_seed_sends_the_same_bytes() -> None:
     assert run_in_world(_talk, seed=6) == run_in_world(_talk, seed=6)
 
 
@@ -62,7 +62,7 @@ async def _linger_in_a_body(world: World) -> bytes:
     return end
 
 
-def test_a_client_that_never_finishes_its_body_is_let_go() -> None:
+def test_client_with_an_incomplete_body_is_disconnected() -> None:
     assert run_in_world(_linger_in_a_body, seed=7) == b""
 
 
@@ -72,7 +72,7 @@ class _LargePage(Handlers):
 
 
 async def _ask_and_read(world: World, seconds: float) -> int:
-    """The bytes of the answer that a client gets, who reads a part after so many seconds each."""
+    """Read a large response with a pause of ``seconds`` before each read; return the bytes received."""
     handler = make_site_handler(_LargePage(Node(), MemberConfig(), None))
     listener = await world.net.listen("0.0.0.0", 80)
     found = 0
@@ -94,6 +94,6 @@ async def _ask_and_read(world: World, seconds: float) -> int:
     return found
 
 
-def test_a_client_that_does_not_read_its_answer_is_let_go() -> None:
+def test_client_that_stops_reading_is_disconnected() -> None:
     assert run_in_world(lambda world: _ask_and_read(world, IDLE_SECONDS / 2)) > 8 << 20
     assert run_in_world(lambda world: _ask_and_read(world, IDLE_SECONDS * 2)) < 8 << 20

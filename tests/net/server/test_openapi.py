@@ -1,4 +1,4 @@
-"""The OpenAPI document: checked in, whole, and true to what the server takes and gives."""
+"""Tests that the OpenAPI document is up to date, complete and consistent with the server."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tercet.net.server.gateway.openapi import document, openapi
 DOCUMENT = Path(__file__).parents[3] / "docs" / "openapi.json"
 
 
-def test_the_document_in_docs_is_what_the_command_prints() -> None:
-    """After a change of the API: ``tercet openapi > docs/openapi.json``."""
+def test_checked_in_document_matches_the_command_output() -> None:
+    """After an API change, run ``tercet openapi > docs/openapi.json``."""
     printed = CliRunner().invoke(openapi, [], catch_exceptions=False)
     assert printed.output == DOCUMENT.read_text()
     assert json.loads(printed.output) == document()
 
 
-def test_every_path_of_the_gateway_is_described_once() -> None:
+def test_every_gateway_path_is_described_once() -> None:
     described = document()
     posts = {path for path, item in described["paths"].items() if "post" in item}
     assert posts == {"/v3" + path for path in ROUTES}
@@ -47,7 +47,7 @@ def _references(value: Any) -> Iterator[str]:
             yield from _references(inner)
 
 
-def test_every_reference_leads_to_a_schema_and_every_schema_is_referred_to() -> None:
+def test_references_and_schemas_match_exactly() -> None:
     described = document()
     schemas = {f"#/components/schemas/{name}" for name in described["components"]["schemas"]}
     assert set(_references(described)) == schemas
@@ -63,7 +63,7 @@ def test_every_reference_leads_to_a_schema_and_every_schema_is_referred_to() -> 
         rpc.RangeRequest(key=b"k", sort_order=rpc.RangeRequest.DESCEND, keys_only=True),
     ],
 )
-def test_what_the_gateway_writes_fits_its_schema(message: Any) -> None:
+def test_gateway_output_conforms_to_its_schema(message: Any) -> None:
     schemas = document()["components"]["schemas"]
     _fits(json.loads(to_json(message)), schemas[message.DESCRIPTOR.full_name], schemas)
 

@@ -1,4 +1,4 @@
-"""The quota of the database: what is let in, and how the alarm is raised."""
+"""Tests of quota admission and the NOSPACE alarm."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES, Quota, put_cost, txn_c
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..server.service_desk import Desk
+from ..server.service_harness import Desk
 
 
 class Member:
-    """A member whose database has the size that a test says."""
+    """A fake member with a configurable database size."""
 
     def __init__(self) -> None:
         self.member_id = 7
@@ -33,7 +33,7 @@ class Member:
         done(ApplyResult(7, 1, 1))
 
 
-def test_nothing_is_counted_far_from_the_limit_or_without_one() -> None:
+def test_accounting_is_off_far_from_limit_or_without_quota() -> None:
     member = Member()
     assert not Quota(member, 0).tight and Quota(member, 0).limit == DEFAULT_QUOTA_BYTES
     assert not Quota(member, -1).tight
@@ -42,21 +42,21 @@ def test_nothing_is_counted_far_from_the_limit_or_without_one() -> None:
     assert Quota(member, 0).tight
 
 
-def test_what_would_not_fit_raises_the_alarm_once_and_is_refused() -> None:
+def test_request_over_quota_is_rejected_and_raises_alarm_once() -> None:
     member, answers = Member(), list[RpcError]()
     quota = Quota(member, 22_000)
     assert not quota.refuse(1_000, answers.append)
-    assert quota.refuse(1_000, answers.append)  # what was let in counts
+    assert quota.refuse(1_000, answers.append)  # admitted bytes count toward the size
     assert [(a.memberID, a.alarm, a.action) for a in member.proposed] == [
         (7, rpc.NOSPACE, rpc.AlarmRequest.ACTIVATE)
     ]
     assert quota.refuse(1_000, answers.append)
     assert len(member.proposed) == 1 and answers == [rpc_errors.NO_SPACE] * 2
-    quota.refresh()  # a commit: the size says it now
+    quota.refresh()  # a commit resets the admitted bytes
     assert not quota.refuse(1_000, answers.append)
 
 
-def test_costs_are_those_of_etcd() -> None:
+def test_request_costs_match_etcd() -> None:
     put = rpc.PutRequest(key=b"key", value=b"value")
     assert put_cost(put) == 256 + 8
     nested = rpc.TxnRequest(success=[rpc.RequestOp(request_put=put)] * 3)
@@ -67,9 +67,9 @@ def test_costs_are_those_of_etcd() -> None:
     assert txn_cost(request) == 3 * 264
 
 
-def test_puts_txns_and_leases_are_refused_and_deletions_are_not() -> None:
+def test_full_backend_rejects_growth_but_allows_deletes_and_reads() -> None:
     async def run(world: World) -> None:
-        desk = Desk(world, quota_backend_bytes=8_000)  # less than there is
+        desk = Desk(world, quota_backend_bytes=8_000)  # below the initial size
         put = rpc.PutRequest(key=b"k", value=b"v")
         no_space = (rpc_errors.NO_SPACE.code, rpc_errors.NO_SPACE.message)
         assert desk.call("KV/Put", put).status == no_space

@@ -1,4 +1,4 @@
-"""Latencies: what the libraries of other languages read, and the picture."""
+"""Tests of latency histograms and their output files."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ def latencies(*milliseconds: float) -> Latencies:
     return found
 
 
-def test_percentiles_are_of_all_that_was_recorded_whatever_its_size() -> None:
+def test_percentiles_cover_merged_and_clamped_values() -> None:
     found = merged([latencies(*range(1, 100)), latencies(0.0, 90_000.0)])
     assert len(found) == 101
     assert found.at(50) == pytest.approx(0.050, rel=0.01)
     assert found.at(1) <= 0.001
-    assert found.longest == pytest.approx(60, rel=0.001)  # more than a minute counts as one
+    assert found.longest == pytest.approx(60, rel=0.001)  # capped at 60 s
     assert (Latencies().longest, Latencies().at(99), Latencies().deviation) == (0, 0, 0)
     assert len(Latencies.decode(found.encode())) == 101
 
 
-def test_the_files_are_those_of_the_libraries(tmp_path: Path) -> None:
+def test_files_are_readable_by_hdrhistogram(tmp_path: Path) -> None:
     write_latencies(tmp_path / "new" / "run", {"put": latencies(1, 3), "get": latencies(2)}, 1000.0)
     written = {path.name for path in (tmp_path / "new").iterdir()}
     assert written == {"run-put.hgrm", "run-get.hgrm", "run.hlog", "run.svg"}

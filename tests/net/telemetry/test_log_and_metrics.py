@@ -1,4 +1,4 @@
-"""Log lines and metrics: what a scrape and a reader see."""
+"""Tests of the log line format and the metrics exposition."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def logged(level: str, *calls: tuple[str, str, dict[str, object]]) -> list[dict[
     return [json.loads(line) for line in lines]
 
 
-def test_a_line_has_the_shape_of_etcds() -> None:
+def test_log_line_matches_etcd_format() -> None:
     (line,) = logged("info", ("info", "ready", {"address": "127.0.0.1:2379", "count": 3}))
     assert list(line.items()) == [
         ("level", "info"),
@@ -49,7 +49,7 @@ def test_any_value_can_be_logged() -> None:
     assert (line["msg"], line["msg_"], line["line"]) == ("m", "clash", "a\nb")
 
 
-def test_an_unknown_level_is_refused() -> None:
+def test_unknown_log_level_is_rejected() -> None:
     with pytest.raises(ValueError, match='unrecognized level: "loud"'):
         JsonLog(lambda _: None, lambda: 0.0, "loud")
 
@@ -81,7 +81,7 @@ def test_a_scrape_shows_counters_gauges_histograms_and_sources() -> None:
     assert metrics.value("never") == 0
 
 
-def test_a_line_of_a_real_member_says_where_it_was_written() -> None:
+def test_log_line_includes_caller_location() -> None:
     lines: list[str] = []
     for log_format in ("json", "console"):
         probe = real_world("m", log_format=log_format, write_log=lines.append).probe
@@ -93,7 +93,7 @@ def test_a_line_of_a_real_member_says_where_it_was_written() -> None:
     assert lines[1].split("\t")[1:4] == ["info", f"{__name__}:{line}", "hello"]
 
 
-def test_what_was_gathered_is_one_moment_whatever_is_counted_while_it_is_written() -> None:
+def test_metrics_snapshot_is_unaffected_by_later_updates() -> None:
     metrics = Metrics()
     metrics.count("of_our_own")
     metrics.observe("etcd_disk_wal_fsync_duration_seconds", 0.003)

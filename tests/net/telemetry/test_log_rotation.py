@@ -1,4 +1,4 @@
-"""Log files that are put aside when they have grown, and ports that are shared."""
+"""Tests of log rotation and SO_REUSEPORT."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ START = datetime(2026, 1, 31, 12, 0, 0, 789_000, tzinfo=UTC)
 
 
 class Clock:
-    """A minute later at each question."""
+    """A clock that advances by 1 minute on every call."""
 
     def __init__(self) -> None:
         self.now = START
@@ -40,9 +40,9 @@ def names(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
-def test_a_file_is_put_aside_before_it_grows_beyond_its_size(tmp_path: Path) -> None:
+def test_file_is_rotated_before_exceeding_max_size(tmp_path: Path) -> None:
     path = tmp_path / "etcd.log"
-    path.write_bytes(LINE * 512)  # of an earlier life
+    path.write_bytes(LINE * 512)  # from a previous run
     fill(path, Rotation(maxsize=1), 2)
     aside = ["etcd-2026-01-31T12-01-00.789.log", "etcd-2026-01-31T12-02-00.789.log"]
     assert names(tmp_path) == [*aside, "etcd.log"]
@@ -50,7 +50,7 @@ def test_a_file_is_put_aside_before_it_grows_beyond_its_size(tmp_path: Path) -> 
     assert path.read_bytes() == LINE * 512
 
 
-def test_only_the_newest_are_kept_and_compressed(tmp_path: Path) -> None:
+def test_only_newest_backups_are_kept_and_compressed(tmp_path: Path) -> None:
     path = tmp_path / "etcd.log"
     (tmp_path / "etcd-other.log").write_bytes(b"not ours")
     fill(path, Rotation(maxsize=1, maxbackups=2, compress=True), 4.5)
@@ -59,7 +59,7 @@ def test_only_the_newest_are_kept_and_compressed(tmp_path: Path) -> None:
     assert gzip.decompress((tmp_path / kept[0]).read_bytes()) == LINE * 1024
 
 
-def test_those_of_too_many_days_ago_go(tmp_path: Path) -> None:
+def test_backups_older_than_max_age_are_deleted(tmp_path: Path) -> None:
     old, young = tmp_path / "e-2026-01-01T00-00-00.000.log", tmp_path / "e-2026-01-30T12-00-00.000.log"
     for path, days in ((old, 8), (young, 1)):
         path.write_bytes(b"")
@@ -69,7 +69,7 @@ def test_those_of_too_many_days_ago_go(tmp_path: Path) -> None:
     assert names(tmp_path) == [young.name, "e-2026-01-31T12-01-00.789.log", "e.log"]
 
 
-def test_a_folder_that_refuses_lets_the_file_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_rotation_lets_file_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -78,7 +78,7 @@ def test_a_folder_that_refuses_lets_the_file_grow(tmp_path: Path, monkeypatch: p
     assert (tmp_path / "etcd.log").stat().st_size == 3 << 19
 
 
-def test_an_output_is_rotated_when_that_is_asked_for(tmp_path: Path) -> None:
+def test_log_output_is_rotated_when_configured(tmp_path: Path) -> None:
     write = open_outputs([str(tmp_path / "a.log")], read_rotation('{"maxsize": 1}'))
     for _ in range(3 * 512):
         write(LINE.decode())
@@ -86,8 +86,8 @@ def test_an_output_is_rotated_when_that_is_asked_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rotation", [None, Rotation()])
-def test_a_file_is_closed_with_the_member_that_wrote_to_it(tmp_path: Path, rotation: Rotation | None) -> None:
-    """A program may start one again and again."""
+def test_log_file_is_closed_when_writer_is_collected(tmp_path: Path, rotation: Rotation | None) -> None:
+    """A program that embeds a member may restart it many times."""
     path = tmp_path / "a.log"
 
     def is_open() -> bool:
@@ -104,7 +104,7 @@ def test_a_file_is_closed_with_the_member_that_wrote_to_it(tmp_path: Path, rotat
     assert path.read_text() == "a line\n"
 
 
-async def test_a_port_is_shared_only_by_those_who_ask_for_it() -> None:
+async def test_port_is_shared_only_with_reuse_port() -> None:
     sharing = RealNetwork(reuse_port=True)
     first = await sharing.listen("127.0.0.1", 0)
     port = int(first.address.rpartition(":")[2])

@@ -1,4 +1,4 @@
-"""The counts of /metrics: those of etcd 3.4.23 for the same requests, and listeners for them alone."""
+"""Tests that /metrics counters match etcd 3.4.23, and of the dedicated metrics listeners."""
 
 from __future__ import annotations
 
@@ -45,24 +45,24 @@ def applied(machine: Machine, kind: Command, payload: bytes) -> RpcError | None:
     return machine.apply(Entry(1, index, encode_command(kind, 1, index, payload))).error
 
 
-#: Command, request, and what it adds to puts, deletes, ranges and txns when key ``a`` exists; the numbers are
-#: those that etcd 3.4.23 gave for the same.
+#: Command, request, and the expected increments of (puts, deletes, ranges, txns) when key ``a`` exists, as
+#: measured on etcd 3.4.23.
 CASES = {
     "put": (PUT, rpc.PutRequest(key=b"k"), (1, 0, 0, 0)),
     "put with the previous value": (PUT, rpc.PutRequest(key=b"k", prev_kv=True), (1, 0, 1, 1)),
     "put that keeps the value": (PUT, rpc.PutRequest(key=b"a", ignore_value=True), (1, 0, 1, 1)),
-    "put that finds nothing to keep": (PUT, rpc.PutRequest(key=b"k", ignore_value=True), (0, 0, 1, 0)),
-    "put on no lease": (PUT, rpc.PutRequest(key=b"k", lease=77), (0, 0, 0, 0)),
+    "ignore_value put on a missing key": (PUT, rpc.PutRequest(key=b"k", ignore_value=True), (0, 0, 1, 0)),
+    "put with an unknown lease": (PUT, rpc.PutRequest(key=b"k", lease=77), (0, 0, 0, 0)),
     "delete": (DELETE, rpc.DeleteRangeRequest(key=b"a"), (0, 1, 0, 0)),
-    "delete of nothing": (DELETE, rpc.DeleteRangeRequest(key=b"k"), (0, 1, 0, 0)),
+    "delete of a missing key": (DELETE, rpc.DeleteRangeRequest(key=b"k"), (0, 1, 0, 0)),
     "delete with the previous value": (DELETE, rpc.DeleteRangeRequest(key=b"a", prev_kv=True), (0, 1, 1, 1)),
     "a txn of one put": (TXN, rpc.TxnRequest(success=[put(b"q")]), (1, 0, 0, 0)),
-    "comparisons are ranges and a piece of their own": (
+    "comparisons count as ranges and as a separate txn": (
         TXN,
         rpc.TxnRequest(compare=[ver(b"x", 0), ver(b"y", 0)], success=[put(b"q"), get(b"q")]),
         (1, 0, 3, 2),
     ),
-    "comparisons after the first that fails are not looked at": (
+    "comparisons stop at the first failure": (
         TXN,
         rpc.TxnRequest(
             compare=[ver(b"x", 5), ver(b"y", 0)],
@@ -74,7 +74,7 @@ CASES = {
     "previous values in a txn": (
         TXN, rpc.TxnRequest(success=[put(b"q", prev_kv=True), delete(b"y", prev_kv=True)]), (1, 1, 2, 1),
     ),
-    "a txn that is refused": (
+    "a rejected txn": (
         TXN, rpc.TxnRequest(success=[put(b"q", ignore_value=True), put(b"k")]), (0, 0, 1, 0),
     ),
 }  # fmt: skip
@@ -91,7 +91,7 @@ def test_writes_are_counted_as_etcd_counts_them(case: str) -> None:
     assert (tally.puts, tally.deletes, tally.ranges, tally.txns) == expected
 
 
-def test_reads_are_counted_also_those_that_are_refused() -> None:
+def test_reads_are_counted_even_when_rejected() -> None:
     machine = Machine()
     machine.range(rpc.RangeRequest(key=b"a"))
     with pytest.raises(RpcError, match=rpc_errors.FUTURE_REVISION.message):
@@ -101,7 +101,7 @@ def test_reads_are_counted_also_those_that_are_refused() -> None:
     assert (machine.tally.ranges, machine.tally.txns) == (4, 1)
 
 
-def test_the_end_of_a_lease_deletes_each_of_its_keys() -> None:
+def test_lease_revoke_counts_one_delete_per_key() -> None:
     machine = Machine()
     applied(machine, Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=5, TTL=60).SerializeToString())
     for key in (b"a", b"b"):
@@ -114,7 +114,7 @@ def test_the_end_of_a_lease_deletes_each_of_its_keys() -> None:
 
 @asynccontextmanager
 async def member(folder: Path) -> AsyncIterator[RunningMember]:
-    """A real member on free ports, with one address for metrics."""
+    """Run a real member on free ports with one metrics listener."""
     config = MemberConfig(
         data_dir=str(folder / "data"),
         listen_client_urls=("http://127.0.0.1:0",),
@@ -128,13 +128,13 @@ async def member(folder: Path) -> AsyncIterator[RunningMember]:
 
 
 def client_of(running: RunningMember) -> RpcClient:
-    """A client of the member."""
+    """Return a client of the member."""
     world = real_world("client", write_log=lambda _: None)
     return RpcClient(world, [f"http://{running.client_addresses[0]}"], request_timeout=90)
 
 
 async def fetch(address: str, path: str) -> tuple[str, list[str]]:
-    """The status line and the lines of the body."""
+    """Send a GET request and return the status line and the body's lines."""
     host, _, port = address.rpartition(":")
     stream = await trio.open_tcp_stream(host, int(port))
     async with stream:
@@ -164,7 +164,7 @@ async def test_metrics_urls_serve_metrics_and_health_and_nothing_else(tmp_path: 
         assert "etcd_mvcc_put_total 1.0" in lines
 
 
-async def test_the_replay_of_the_log_is_not_counted(tmp_path: Path) -> None:
+async def test_log_replay_is_not_counted(tmp_path: Path) -> None:
     async with member(tmp_path) as running, client_of(running) as client:
         await client.put(b"key", b"value")
     async with member(tmp_path) as running, client_of(running) as client:

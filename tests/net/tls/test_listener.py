@@ -1,4 +1,4 @@
-"""What the TLS side of a port refuses, what it lets in, and that it notices new files."""
+"""The TLS listener: which clients it accepts and rejects, and certificate reloading."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tercet.net.tls.settings import CIPHERS, ClientTls, TlsError, TlsSettings, o
 from tercet.net.tls.verify import CertificateRejected, check_remote, check_revoked, matches_host
 from tercet.net.world import Connection, World
 
-from .files import Authority, Pair
+from .certificates import Authority, Pair
 
 MODERN = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
 OTHER = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"
 
 
 class Log:
-    """Lines, and a way to wait for one."""
+    """Collects log lines and lets a test wait for one."""
 
     def __init__(self) -> None:
         self.clear()
@@ -49,7 +49,7 @@ class Log:
 
 
 class Port:
-    """A listener that answers each connection with the client's common name, and what it has logged."""
+    """A listener that responds with the client's common name, and its log."""
 
     def __init__(self, world: World, log: Log, listener: TlsListener) -> None:
         self.world = world
@@ -74,7 +74,7 @@ class Port:
             connection.close()
 
     async def ask(self, tls: ClientTls | None, url: str = "") -> bytes:
-        """Say hello; b"" when the connection ends without an answer. ``OSError`` when it is refused."""
+        """Send hello and return the response, or b"" on EOF. Raises ``OSError`` if rejected."""
         connection = await Dialer(self.world, tls).dial(url or self.url)
         try:
             await connection.send_all(b"hello")
@@ -83,11 +83,11 @@ class Port:
             connection.close()
 
     async def refuses(self, tls: ClientTls | None, url: str = "") -> str:
-        """The reason that is logged when a client is refused."""
+        """Assert that the client is rejected, and return the logged reason."""
         self._log.clear()
         with pytest.raises(OSError):
             answer = await self.ask(tls, url)
-            raise AssertionError(f"was let in: {answer!r}") if answer else ConnectionResetError()
+            raise AssertionError(f"client was accepted: {answer!r}") if answer else ConnectionResetError()
         line: dict[str, Any] = json.loads(await self._log.first())
         assert line["msg"] == "rejected connection"
         assert line["remote-addr"].startswith("127.0.0.1:")
@@ -130,24 +130,20 @@ def shown(authority: Authority, pair: Pair | None = None, **more: Any) -> Client
     return ClientTls(ca_file=authority.file, cert_file=pair.cert_file, key_file=pair.key_file, **more)
 
 
-async def test_a_client_that_trusts_the_authority_is_served(
-    authority: Authority, server: TlsSettings
-) -> None:
+async def test_client_that_trusts_ca_connects(authority: Authority, server: TlsSettings) -> None:
     async with port(server) as found:
         assert await found.ask(shown(authority)) == b"nobody heard hello"
         assert await found.ask(ClientTls(insecure_skip_verify=True)) == b"nobody heard hello"
 
 
-async def test_a_client_refuses_an_authority_it_does_not_know(
-    authority: Authority, server: TlsSettings, tmp_path: Path
-) -> None:
+async def test_client_rejects_unknown_ca(authority: Authority, server: TlsSettings, tmp_path: Path) -> None:
     stranger = Authority(tmp_path, "stranger")
     async with port(server) as found:
         reason = await found.refuses(shown(stranger))
         assert reason.startswith("remote error: tls: ")
 
 
-async def test_a_client_refuses_a_certificate_of_another_host(authority: Authority) -> None:
+async def test_client_rejects_certificate_for_other_host(authority: Authority) -> None:
     pair = authority.sign("elsewhere", hosts=["10.1.2.3", "other.example"])
     async with port(TlsSettings(cert_file=pair.cert_file, key_file=pair.key_file)) as found:
         with pytest.raises(ssl.SSLCertVerificationError, match=r"127\.0\.0\.1"):
@@ -156,14 +152,14 @@ async def test_a_client_refuses_a_certificate_of_another_host(authority: Authori
         assert await found.ask(named) == b"nobody heard hello"
 
 
-async def test_a_common_name_alone_is_no_host_name(authority: Authority) -> None:
+async def test_common_name_is_not_used_as_host_name(authority: Authority) -> None:
     pair = authority.sign("127.0.0.1")
     async with port(TlsSettings(cert_file=pair.cert_file, key_file=pair.key_file)) as found:
         with pytest.raises(ssl.SSLCertVerificationError):
             await found.ask(shown(authority))
 
 
-async def test_the_common_name_of_a_client_is_known(authority: Authority, server: TlsSettings) -> None:
+async def test_server_sees_client_common_name(authority: Authority, server: TlsSettings) -> None:
     settings = server._replace(trusted_ca_file=authority.file, client_cert_auth=True)
     async with port(settings) as found:
         assert await found.ask(shown(authority, authority.sign("alice"))) == b"alice heard hello"
@@ -171,14 +167,14 @@ async def test_the_common_name_of_a_client_is_known(authority: Authority, server
 
 
 @pytest.mark.parametrize("named", [True, False])
-async def test_naming_authorities_is_enough_to_demand_certificates(
+async def test_trusted_ca_file_requires_client_certificates(
     authority: Authority, server: TlsSettings, named: bool
 ) -> None:
     async with port(server._replace(trusted_ca_file=authority.file, client_cert_auth=named)) as found:
         assert await found.refuses(shown(authority)) == "tls: client didn't provide a certificate"
 
 
-async def test_certificates_that_must_fail_do_fail(
+async def test_invalid_client_certificates_are_rejected(
     authority: Authority, server: TlsSettings, tmp_path: Path
 ) -> None:
     stranger = Authority(tmp_path, "stranger")
@@ -194,9 +190,7 @@ async def test_certificates_that_must_fail_do_fail(
         assert await found.ask(shown(authority, authority.sign("alice"))) == b"alice heard hello"
 
 
-async def test_a_demanded_common_name_or_host_name_is_checked(
-    authority: Authority, server: TlsSettings
-) -> None:
+async def test_allowed_cn_and_hostname_are_enforced(authority: Authority, server: TlsSettings) -> None:
     settings = server._replace(trusted_ca_file=authority.file, skip_san_check=True)
     async with port(settings._replace(allowed_cn="alice")) as found:
         refusal = "client certificate authentication failed"
@@ -208,7 +202,7 @@ async def test_a_demanded_common_name_or_host_name_is_checked(
         assert await found.ask(shown(authority, carol)) == b"carol heard hello"
 
 
-async def test_a_server_is_told_that_its_name_is_not_the_demanded_one(
+async def test_client_sends_alert_for_disallowed_server_name(
     authority: Authority, server: TlsSettings
 ) -> None:
     async with port(server) as found:
@@ -216,9 +210,7 @@ async def test_a_server_is_told_that_its_name_is_not_the_demanded_one(
         assert await found.refuses(stranger) == "remote error: tls: bad certificate"
 
 
-async def test_a_revoked_certificate_is_refused_from_the_next_connection_on(
-    authority: Authority, server: TlsSettings
-) -> None:
+async def test_revocation_applies_to_next_connection(authority: Authority, server: TlsSettings) -> None:
     settings = server._replace(trusted_ca_file=authority.file, crl_file=authority.revoke(1))
     alice, bob = authority.sign("alice"), authority.sign("bob")
     async with port(settings) as found:
@@ -229,7 +221,7 @@ async def test_a_revoked_certificate_is_refused_from_the_next_connection_on(
         assert await found.ask(shown(authority, bob)) == b"bob heard hello"
 
 
-async def test_a_revocation_list_that_cannot_be_read_lets_nobody_in(
+async def test_unreadable_revocation_list_rejects_all_clients(
     authority: Authority, server: TlsSettings
 ) -> None:
     settings = server._replace(trusted_ca_file=authority.file, crl_file=authority.revoke(1))
@@ -243,7 +235,7 @@ async def test_a_revocation_list_that_cannot_be_read_lets_nobody_in(
         assert "no such file" in await found.refuses(shown(authority, alice))
 
 
-async def test_members_are_tied_to_the_addresses_in_their_certificates(
+async def test_remote_address_must_match_certificate_sans(
     authority: Authority, server: TlsSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = server._replace(trusted_ca_file=authority.file)
@@ -252,7 +244,8 @@ async def test_members_are_tied_to_the_addresses_in_their_certificates(
     async with port(settings) as found:
         reason = await found.refuses(shown(authority, far))
         assert reason == "x509: certificate is valid for 10.9.9.9, not 127.0.0.1"
-        monkeypatch.setattr(found.world.net, "lookup_host", Names().lookup_host)  # the machine's may be slow
+        # the system resolver may be slow
+        monkeypatch.setattr(found.world.net, "lookup_host", Names().lookup_host)
         reason = await found.refuses(shown(authority, named))
         assert reason == 'tls: "127.0.0.1" does not match any of DNSNames ["nowhere.invalid"]'
         for hosts in (["127.0.0.1"], ["localhost"], ["10.9.9.9", "localhost"], []):
@@ -262,7 +255,7 @@ async def test_members_are_tied_to_the_addresses_in_their_certificates(
         assert await found.ask(shown(authority, far)) == b"far heard hello"
 
 
-async def test_versions_and_suites_without_a_common_one_do_not_connect(
+async def test_handshake_fails_without_common_version_or_suite(
     authority: Authority, server: TlsSettings
 ) -> None:
     async with port(server._replace(min_version="TLS1.3")) as found:
@@ -275,16 +268,14 @@ async def test_versions_and_suites_without_a_common_one_do_not_connect(
         assert await found.ask(shown(authority, cipher_suites=(OTHER, MODERN))) == b"nobody heard hello"
 
 
-async def test_a_plain_client_of_a_tls_port_is_refused(authority: Authority, server: TlsSettings) -> None:
+async def test_tls_port_rejects_plaintext_client(authority: Authority, server: TlsSettings) -> None:
     async with port(server) as found:
         plain = found.url.replace("https", "http")
         wrong = "tls: first record does not look like a TLS handshake"
         assert await found.refuses(None, plain) == wrong
 
 
-async def test_plain_and_tls_share_a_port_where_both_are_wanted(
-    authority: Authority, server: TlsSettings
-) -> None:
+async def test_shared_port_accepts_plaintext_and_tls(authority: Authority, server: TlsSettings) -> None:
     async with port(server._replace(trusted_ca_file=authority.file), plain_too=True) as found:
         alice = shown(authority, authority.sign("alice"))
         assert await found.ask(alice) == b"alice heard hello"
@@ -293,7 +284,7 @@ async def test_plain_and_tls_share_a_port_where_both_are_wanted(
         assert await found.ask(alice, found.url.removeprefix("https://")) == b"alice heard hello"
 
 
-async def test_new_certificates_are_used_without_a_restart(authority: Authority, tmp_path: Path) -> None:
+async def test_certificates_reload_without_restart(authority: Authority, tmp_path: Path) -> None:
     first = authority.sign("first", hosts=["127.0.0.1"], file="rotated")
     settings = TlsSettings(cert_file=first.cert_file, key_file=first.key_file, trusted_ca_file=authority.file)
     alice = authority.sign("alice")
@@ -303,11 +294,11 @@ async def test_new_certificates_are_used_without_a_restart(authority: Authority,
             await found.ask(pinned)
         authority.sign("second", hosts=["127.0.0.1"], file="rotated")
         assert await found.ask(pinned) == b"alice heard hello"
-        write(first.key_file, first.key)  # the key of the certificate before
+        write(first.key_file, first.key)  # the previous certificate's key
         assert await found.refuses(pinned) == "tls: private key does not match public key"
         authority.sign("second", hosts=["127.0.0.1"], file="rotated")
         assert await found.ask(pinned) == b"alice heard hello"
-        # The authority's change counts, too.
+        # The CA file is reloaded too.
         other = Authority(tmp_path, "other")
         write(authority.file, other.certificate)
         assert "issuer" in await found.refuses(ClientTls(
@@ -315,14 +306,14 @@ async def test_new_certificates_are_used_without_a_restart(authority: Authority,
         ))  # fmt: skip
 
 
-async def test_a_client_that_never_shakes_hands_holds_up_nobody(
+async def test_stalled_handshake_does_not_block_other_clients(
     authority: Authority, server: TlsSettings
 ) -> None:
     async with port(server) as found:
         address = read_url(found.url)
         silent = [await found.world.net.connect(address.host, address.port) for _ in range(5)]
         for connection in silent[1:]:
-            await connection.send_all(b"\x16\x03\x01\x02\x00\x01")  # the beginning of a handshake
+            await connection.send_all(b"\x16\x03\x01\x02\x00\x01")  # a partial handshake
         assert await found.ask(shown(authority)) == b"nobody heard hello"
         for connection in silent:
             connection.close()
@@ -331,7 +322,7 @@ async def test_a_client_that_never_shakes_hands_holds_up_nobody(
 @pytest.mark.parametrize("hostile", [
     b"\x16" * 1000, b"\x16\x03\x03\x00\x05\x01\x00\x00\x01\x00", b"\x16\x03\x01\xff\xff" + b"\0" * 70_000,
 ])  # fmt: skip
-async def test_nonsense_in_a_handshake_ends_that_connection_alone(
+async def test_malformed_handshake_closes_only_its_connection(
     authority: Authority, server: TlsSettings, hostile: bytes
 ) -> None:
     async with port(server) as found:
@@ -350,7 +341,7 @@ async def test_nonsense_in_a_handshake_ends_that_connection_alone(
     ({"trusted_ca_file": "/nope"}, "open /nope: no such file or directory"),
     ({"cipher_suites": ("TLS_ECDHE_RSA_WITH_RC4_128_SHA",)}, "none of these cipher suites is available"),
 ])  # fmt: skip
-def test_files_that_cannot_be_used_are_explained(
+def test_unusable_settings_give_clear_errors(
     server: TlsSettings, change: dict[str, Any], reason: str
 ) -> None:
     world = real_world("tls", write_log=lambda line: None, environment={})
@@ -359,9 +350,7 @@ def test_files_that_cannot_be_used_are_explained(
 
 
 @pytest.mark.parametrize("content", [b"", b"nonsense", b"-----BEGIN PRIVATE KEY-----\n"])
-def test_authorities_without_a_certificate_are_refused_and_nobody_else_is_trusted(
-    server: TlsSettings, tmp_path: Path, content: bytes
-) -> None:
+def test_ca_file_without_certificate_is_rejected(server: TlsSettings, tmp_path: Path, content: bytes) -> None:
     world = real_world("tls", write_log=lambda line: None, environment={})
     path = str(tmp_path / "ca.crt")
     write(path, content)
@@ -369,18 +358,18 @@ def test_authorities_without_a_certificate_are_refused_and_nobody_else_is_truste
         ServerCredentials(world, server._replace(trusted_ca_file=path)),
         ClientCredentials(world, ClientTls(ca_file=path)),
     ):
-        with pytest.raises(TlsError, match=f"tls: there is no certificate in {path}"):
+        with pytest.raises(TlsError, match=f"tls: no certificate found in {path}"):
             credentials.context()
 
 
-def test_a_certificate_and_key_that_are_exchanged_are_explained(server: TlsSettings) -> None:
+def test_swapped_certificate_and_key_give_clear_error(server: TlsSettings) -> None:
     world = real_world("tls", write_log=lambda line: None, environment={})
     wrong = server._replace(cert_file=server.key_file, key_file=server.cert_file)
     with pytest.raises(TlsError, match="PEM inputs may have been switched"):
         ServerCredentials(world, wrong).context()
 
 
-def test_every_suite_of_tls_12_has_a_name_that_openssl_understands() -> None:
+def test_tls_12_suite_names_map_to_openssl() -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     modern = [name for name in CIPHERS if "GCM" in name and CIPHERS[name]]
     context.set_ciphers(openssl_ciphers(modern))
@@ -417,13 +406,13 @@ class Names:
     ("*.a.example", "10.0.0.1:77", True), ("*.a.example", "10.0.0.2:77", False),
     ("*.a.example", "local:0", True),
 ])  # fmt: skip
-async def test_names_in_certificates_are_resolved(name: str, remote: str, ok: bool) -> None:
+async def test_dns_sans_are_resolved_against_remote_address(name: str, remote: str, ok: bool) -> None:
     certificate = {"subjectAltName": (("DNS", name),)}
     with contextlib.nullcontext() if ok else pytest.raises(CertificateRejected):
         await check_remote(certificate, remote, Names())
 
 
-def test_no_revocation_list_revokes_nothing(authority: Authority) -> None:
+def test_check_revoked_passes_without_list(authority: Authority) -> None:
     check_revoked(None, [b"whatever"])
 
 
@@ -434,7 +423,7 @@ def test_no_revocation_list_revokes_nothing(authority: Authority) -> None:
     ("unix://localhost:4", False, ("localhost:4", 0), "localhost"),
     ("unixs:///run/a/b", True, ("/run/a/b", 0), "localhost"),
 ])  # fmt: skip
-def test_urls_are_read_as_etcd_reads_them(
+def test_urls_are_parsed_like_etcd(
     url: str, secure: bool | None, place: tuple[str, int], authority: str
 ) -> None:
     address = read_url(url)
@@ -442,12 +431,12 @@ def test_urls_are_read_as_etcd_reads_them(
 
 
 @pytest.mark.parametrize("url", ["", "ftp://a:1", "http://a", "http://a:b", "a", "http://a:1/b", "unix://"])
-def test_what_is_no_url_is_refused(url: str) -> None:
+def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(ValueError, match="need http"):
         read_url(url)
 
 
-def test_contexts_are_made_on_pythons_whose_openssl_knows_no_option_for_cuts(
+def test_context_builds_without_ignore_unexpected_eof_option(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delattr(ssl, "OP_IGNORE_UNEXPECTED_EOF")  # as with OpenSSL 1.1.1

@@ -1,4 +1,4 @@
-"""Figure 2 of the paper, as a server of the lab: what its tests begin with."""
+"""A correct lab server that follows figure 2 of the Raft paper. The lab tests mutate it."""
 
 from tercet.lab import AppendEntries, AppendReply, Entry, RequestVote, Role, Server, VoteReply
 

@@ -1,4 +1,4 @@
-"""The lab: a right server holds, a wrong one breaks where it is wrong, and whoever wrote it can see why."""
+"""Tests for the lab: a correct server passes, and each typical bug is found and explained."""
 
 from __future__ import annotations
 
@@ -18,54 +18,54 @@ Written = Callable[..., Path]
 
 
 class Slip(NamedTuple):
-    """A line of figure 2 that somebody got wrong."""
+    """A typical student bug, as a text replacement in ``figure2.py``."""
 
     right: str
     wrong: str
     part: str
-    says: str
+    message: str
 
 
 SLIPS = {
     "two votes in a term": Slip(
-        "and self.voted_for in (None, sender)", "", "election", "Two servers lead in one term"
+        "and self.voted_for in (None, sender)", "", "election", "Two servers are leader in the same term"
     ),
     "votes for any log": Slip(
         "and (request.last_log_term, request.last_log_index) >= mine", "",
-        "log", "A leader lacks an entry that was committed",
+        "log", "A leader is missing a committed entry",
     ),
-    "a vote is not saved": Slip(
+    "vote not persisted": Slip(
         "self.voted_for = sender\n            self.save()", "self.voted_for = sender",
-        "crashes", "A server gives its word before it has saved what it says",
+        "crashes", "A server sent a message before persisting the state that it depends on",
     ),
-    "nobody steps down": Slip(
+    "no step-down on higher term": Slip(
         "term, None\n            self.role = Role.FOLLOWER", "term, None",
-        "election", "Two servers lead in one term",
+        "election", "Two servers are leader in the same term",
     ),
-    "heartbeats do not count": Slip(
+    "heartbeat does not reset timer": Slip(
         "self.role = Role.FOLLOWER\n        self.restart_election_clock()", "self.role = Role.FOLLOWER",
-        "election", "A leader is replaced although everybody hears it",
+        "election", "A leader was replaced although all servers received its heartbeats",
     ),
-    "the same again after a refusal": Slip(
+    "next_index not decremented": Slip(
         "self.next_index[sender] = max(1, self.next_index[sender] - 1)", "pass",
-        "log", "The servers answer each other without end, more and more",
+        "log", "Message storm: the number of messages grows without bound",
     ),
-    "an old message cuts the log": Slip(
+    "unconditional truncation": Slip(
         "if self.term_at(index) != entry.term:\n                self.log[index - 1 :] = [entry]\n",
         "pass\n        self.log[request.prev_log_index :] = request.entries\n",
-        "log", "A server removes or replaces an entry that it knows to be committed",
+        "log", "A server removed or replaced an entry that it knew was committed",
     ),
-    "no look at the entry before": Slip(
+    "prev_log_term not checked": Slip(
         "if self.term_at(request.prev_log_index) != request.prev_log_term:",
         "if self.last_log_index < request.prev_log_index:",
-        "log", "Two logs agree at one entry, but not in what it is or what comes before it",
+        "log", "Two logs share an index and term but differ at or before that entry",
     ),
 }  # fmt: skip
 
 
 @pytest.fixture
 def write(tmp_path: Path) -> Written:
-    """Writes a program: figure 2, with something else in the place of some of its text."""
+    """Return a function that writes ``figure2.py`` with one piece of text replaced."""
 
     def program(right: str = "", wrong: str = "", name: str = "raft.py") -> Path:
         assert right in FIGURE_2
@@ -78,7 +78,7 @@ def write(tmp_path: Path) -> Written:
 
 @pytest.fixture(autouse=True)
 def brief(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody waits here for the very shortest run."""
+    """Limit the time spent on shrinking."""
     monkeypatch.setattr(parts, "_SHRINKING", 3.0)
 
 
@@ -86,25 +86,25 @@ def check(*words: str | Path) -> Result:
     return CliRunner().invoke(lab, ["check", *map(str, words)])
 
 
-def test_figure_2_holds_in_every_part(write: Written) -> None:
+def test_correct_server_passes_all_parts(write: Written) -> None:
     done = check(write(), "--runs", "60")
-    assert (done.exit_code, done.output.splitlines()[-1]) == (0, "This is Raft.")
+    assert (done.exit_code, done.output.splitlines()[-1]) == (0, "Passed. This is Raft.")
     assert len(done.output.splitlines()) == 1 + len(parts.PARTS)
 
 
 @pytest.mark.parametrize("name", SLIPS)
-def test_what_is_wrong_is_found_and_told(write: Written, name: str) -> None:
+def test_bug_is_found_and_explained(write: Written, name: str) -> None:
     slip = SLIPS[name]
     file = write(slip.right, slip.wrong)
     done = check(file, "--part", slip.part)
     assert done.exit_code == 1
-    assert f"{slip.says}." in done.output
+    assert f"{slip.message}." in done.output
     assert "never" not in done.output
     assert file.with_suffix(".html").stat().st_size > 10_000
 
 
-def test_what_a_server_prints_is_at_its_step_and_a_run_is_as_short_as_can_be(write: Written) -> None:
-    """Two candidates, and one voter who says yes to both."""
+def test_shrunk_run_is_short_and_includes_printed_output(write: Written) -> None:
+    """One voter grants its vote to two candidates."""
     slip = SLIPS["two votes in a term"]
     file = write(slip.right, slip.wrong)
     count = "self.votes.add(sender)"
@@ -115,76 +115,76 @@ def test_what_a_server_prints_is_at_its_step_and_a_run_is_as_short_as_can_be(wri
     assert len(done.output.splitlines()) < 40
 
 
-def test_the_step_that_breaks_it_is_the_last_one_shown_and_old_messages_are_marked(write: Written) -> None:
-    """A leader that was cut off is refused, and fails before anything comes of that."""
+def test_failing_step_is_shown_last_and_stale_messages_are_marked(write: Written) -> None:
+    """A previously isolated leader receives a rejection and raises before its state changes."""
     done = check(
         write("if not reply.success:", "if not reply.success:\n            assert False"), "--part", "log"
     )
     steps = [line for line in done.output.splitlines() if " ms  n" in line]
-    assert re.search(r"hears from n\d: no$", steps[-1])
-    assert re.search(r"hears from n\d: my log agrees up to 1 · that was in term 1\n", done.output)
+    assert re.search(r"receives from n\d: AppendEntries rejected$", steps[-1])
+    assert re.search(r"AppendEntries accepted \(matchIndex=1\) · stale message from term 1\n", done.output)
 
 
 @pytest.mark.parametrize(
-    ("wrong", "says"),
+    ("wrong", "message"),
     [
         ("self.role = 'candidate'", "Role.CANDIDATE or Role.LEADER, got 'candidate'"),
-        ("self.voted_for = -1", "self.voted_for is None or the number of a server, got -1"),
+        ("self.voted_for = -1", "self.voted_for must be None or a server ID, got -1"),
         ("raise SystemExit", "SystemExit"),
         ("input()", "EOFError"),
     ],
 )
-def test_what_no_server_can_do_is_told(write: Written, wrong: str, says: str) -> None:
+def test_invalid_server_behavior_is_reported(write: Written, wrong: str, message: str) -> None:
     done = check(write("self.votes = {self.me}", f"{wrong}; return"))
     assert done.exit_code == 1
-    assert "Your program has raised an error.\n  server" in done.output and says in done.output
+    assert "Your server raised an exception.\n  server" in done.output and message in done.output
 
 
-def test_an_error_of_the_program_is_told_with_its_line(write: Written) -> None:
+def test_exception_is_reported_with_line(write: Written) -> None:
     done = check(write("self.next_index[sender] - 1)", "self.next_index[server] - 1)"), "--part", "log")
     assert done.exit_code == 1
     assert "NameError: name 'server' is not defined" in done.output
     assert re.search(r'raft\.py", line \d+, in on_append_reply\n +self\.next_index\[sender] = ', done.output)
 
 
-def test_a_message_that_cannot_be_is_refused_where_it_is_sent(write: Written) -> None:
+def test_invalid_message_is_rejected_at_send(write: Written) -> None:
     done = check(write("VoteReply(self.current_term, granted)", "VoteReply(self.current_term, 1)"))
-    assert "VoteReply.vote_granted is True or False, got 1" in done.output
+    assert "VoteReply.vote_granted must be True or False, got 1" in done.output
     assert "in on_request_vote" in done.output
 
 
-def test_a_loop_that_never_ends_is_stopped(write: Written, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_infinite_loop_is_interrupted(write: Written, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parts, "_ENDLESS", 0.1)
     monkeypatch.setattr(parts, "_SHRINKING", 1.0)
     done = check(write("self.votes = {self.me}", "while True: pass"))
-    assert "it does not come to an end" in done.output
+    assert "the handler does not return" in done.output
     assert "in on_election_timeout" in done.output
 
 
-def test_a_server_that_does_not_always_do_the_same_is_told_so(write: Written) -> None:
-    """It fails in one run, and then no more."""
+def test_nondeterministic_server_is_reported(write: Written) -> None:
+    """The server fails only once, so the failure does not reproduce."""
     stands = "self.role = Role.CANDIDATE"
     file = write(stands, f"assert seen or seen.append(1), 'once'; {stands}")
     file.write_text(f"{file.read_text()}\n\nseen: list[int] = []\n")
     done = check(file)
     assert "AssertionError: once" in done.output
-    assert "your server does not always do the same" in done.output
+    assert "your server is not deterministic" in done.output
 
 
-def test_a_class_is_graded_by_one_line_each(write: Written) -> None:
+def test_brief_prints_one_line_per_file(write: Written) -> None:
     right = write(name="ana.py")
-    slip = SLIPS["no look at the entry before"]
+    slip = SLIPS["prev_log_term not checked"]
     wrong = write(slip.right, slip.wrong, name="ben.py")
     done = check(right, wrong, "--brief", "--runs", "40")
     assert done.exit_code == 1
     assert done.output.splitlines() == [
-        f"{right}: 4 of 4 parts hold",
-        f"{wrong}: 1 of 4 parts hold; log: {slip.says}",
+        f"{right}: 4 of 4 parts passed",
+        f"{wrong}: 1 of 4 parts passed; log: {slip.message}",
     ]
     assert not wrong.with_suffix(".html").exists()
 
 
-def test_a_new_server_does_nothing_and_nothing_is_overwritten(tmp_path: Path) -> None:
+def test_new_writes_failing_skeleton_and_never_overwrites(tmp_path: Path) -> None:
     file = tmp_path / "mine.py"
     assert CliRunner().invoke(lab, ["new", str(file)]).exit_code == 0
     assert f"tercet lab check {file}" in file.read_text()
@@ -196,26 +196,26 @@ def test_a_new_server_does_nothing_and_nothing_is_overwritten(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
-    ("program", "says"),
+    ("program", "message"),
     [
-        ("", "there is no class Raft(Server) in it; tercet lab new begins one"),
-        ("from tercet.lab import Server", "there is no class Raft(Server) in it"),
+        ("", "no Server subclass found; create one with tercet lab new"),
+        ("from tercet.lab import Server", "no Server subclass found"),
         (
             "from tercet.lab import Server\nclass A(Server): ...\nclass B(Server): ...",
-            "leave one server in it, not A and B",
+            "expected one Server subclass, found A and B",
         ),
         (
             "from tercet.lab import Server\nclass A(Server):\n    def __init__(self): ...",
-            "what its __init__ does belongs into on_start",
+            "do not override __init__; use on_start",
         ),
         ("import nothing_of_that_name", "ModuleNotFoundError"),
         ("class Raft(", "SyntaxError"),
         ("raise SystemExit", "SystemExit"),
     ],
 )
-def test_a_file_without_a_server_is_told_what_it_lacks(tmp_path: Path, program: str, says: str) -> None:
+def test_file_without_usable_server_is_rejected(tmp_path: Path, program: str, message: str) -> None:
     file = tmp_path / "raft.py"
     file.write_text(program)
     done = check(file)
     assert done.exit_code == 2
-    assert f"{file}: " in done.output and says in done.output
+    assert f"{file}: " in done.output and message in done.output

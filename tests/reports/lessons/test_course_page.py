@@ -1,4 +1,4 @@
-"""The whole course in Chromium: every stop of every lesson, on a phone, a laptop and a projector."""
+"""Check every stop of every lesson in Chromium, at phone, laptop and projector sizes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def speak(page: Browser, language: str) -> None:
 
 @pytest.mark.parametrize("language", ["en", "zh"])
 @pytest.mark.parametrize("size", [(390, 844), (1024, 768), (1920, 1080)], ids=str)
-def test_all_can_be_read_from_the_first_step_to_the_last(
+def test_no_label_overlaps_or_is_clipped(
     page: Browser, plays: list[Play], size: tuple[int, int], language: str
 ) -> None:
     page.emulate(*size)
@@ -52,7 +52,7 @@ def test_all_can_be_read_from_the_first_step_to_the_last(
     assert page.evaluate("problems") == []
 
 
-def test_what_cannot_be_read_would_be_noticed(page: Browser) -> None:
+def test_overlap_check_detects_oversized_label(page: Browser) -> None:
     page.evaluate("tercet.go('#majority/3')")
     style = "<style id=spoiled>.node .role { font-size: 60px !important }</style>"
     page.evaluate(f"document.head.insertAdjacentHTML('beforeend', {style!r})")
@@ -61,7 +61,7 @@ def test_what_cannot_be_read_would_be_noticed(page: Browser) -> None:
     assert any("covers" in each for each in found)
 
 
-def test_an_answer_is_judged_and_explained(page: Browser) -> None:
+def test_quiz_answer_is_graded_and_explained(page: Browser) -> None:
     page.emulate(1440, 900)
     speak(page, "en")
     page.evaluate("tercet.go('#majority/4')")
@@ -72,7 +72,7 @@ def test_an_answer_is_judged_and_explained(page: Browser) -> None:
     assert page.evaluate("document.querySelectorAll('.answer.right').length") == 1
 
 
-def test_a_presenters_remote_leads_through_a_lesson(page: Browser) -> None:
+def test_presenter_remote_keys_navigate_lesson(page: Browser) -> None:
     page.evaluate("tercet.go('#election/1')")
     page.press("PageDown")
     page.press("PageDown")

@@ -1,4 +1,4 @@
-"""Lessons are played through the shipped core; what they say must happen, happens."""
+"""Run the lessons on the Raft core, and test the lesson format and commands."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COURSE = course()
 
 
 @pytest.mark.parametrize("lesson", COURSE, ids=[lesson.name for lesson in COURSE])
-def test_a_lesson_plays_as_it_says(lesson: Lesson) -> None:
+def test_lesson_meets_its_expectations(lesson: Lesson) -> None:
     played = play_lesson(lesson)
     assert len(played.spans) == len(lesson.scenes)
     assert verify(played.trace.records).steps > 0
@@ -30,60 +30,60 @@ SMALL = "title: t\nabout: a\nscenes:\n  - do: cluster 1 2 3\n"
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "message"),
     [
-        ("{", "line 1 is no YAML"),
+        ("{", "YAML error on line 1"),
         ("title: t", "missing required field `about`"),
         (SMALL + "    sya: x\n", "unknown field `sya`"),
-        (SMALL.replace("do: cluster 1 2 3", "say: x"), "nothing happens"),
-        (SMALL + "    ask: who?\n    wrong: [n1]\n", "question of scene 1 needs a `right` answer"),
+        (SMALL.replace("do: cluster 1 2 3", "say: x"), "no scene has a `do` field"),
+        (SMALL + "    ask: who?\n    wrong: [n1]\n", "question in scene 1 needs a `right` answer"),
     ],
 )
-def test_what_is_no_lesson_is_told_why(text: str, complaint: str) -> None:
-    with pytest.raises(BadLesson, match=complaint):
+def test_malformed_lesson_is_rejected_with_reason(text: str, message: str) -> None:
+    with pytest.raises(BadLesson, match=message):
         parse_lesson(text)
 
 
 @pytest.mark.parametrize(
-    ("scene", "complaint"),
+    ("scene", "message"),
     [
-        ("do: delivr 1->2", "no command is called 'delivr'; did you mean deliver"),
-        ("do: deliver 1->2", "no message n1->n2 is under way"),
+        ("do: delivr 1->2", "unknown command 'delivr'; did you mean deliver"),
+        ("do: deliver 1->2", "no message n1->n2 is in flight"),
         ("do: crash 7", "there is no member '7'"),
-        ("do: cluster 1 2 3 prevote=no", "no setting is called 'prevote'; did you mean pre_vote"),
+        ("do: cluster 1 2 3 prevote=no", "unknown setting 'prevote'; did you mean pre_vote"),
         ("do: cluster 1 2 3 pre_vote=nope", "pre_vote=nope: need yes, no or a number"),
-        ("expect: '1: leader'", "expected '1: leader', but it is '1: follower"),
+        ("expect: '1: leader'", "expected '1: leader', got '1: follower"),
     ],
 )
-def test_what_cannot_be_played_is_told_where_and_why(scene: str, complaint: str) -> None:
-    with pytest.raises(BadLesson, match="scene 2: .*" + complaint):
+def test_failing_scene_is_reported_with_number_and_reason(scene: str, message: str) -> None:
+    with pytest.raises(BadLesson, match="scene 2: .*" + message):
         play_lesson(parse_lesson(SMALL + f"  - {scene}\n"))
 
 
-def test_the_course_is_listed_in_order() -> None:
+def test_list_prints_course_in_order() -> None:
     result = CliRunner().invoke(command, ["list"])
     assert result.exit_code == 0
     named = [line.split()[1] for line in result.output.splitlines() if line[:3].strip().isdigit()]
     assert named == [lesson.name for lesson in COURSE]
 
 
-def test_a_lesson_can_be_read_as_text() -> None:
+def test_show_prints_lesson_as_text() -> None:
     pages = {
         language: CliRunner().invoke(command, ["show", "election", "--language", language]).output
         for language in ("en", "zh")
     }
     lines = pages["en"].splitlines()
-    assert lines[0] == "# Somebody has to lead"
+    assert lines[0] == "# Leader election"
     asked = lines.index("? n1 has its own vote. How many more does it need?")
     told = next(line for line in lines[asked:] if "becomes leader in term 1" in line)
     answer = next(line for line in lines[asked:] if "A majority of three is two" in line)
     assert answer[:2] in [line.strip()[:2] for line in lines[asked + 1 : asked + 4] if line.endswith(" One")]
     assert lines.index(told) < lines.index(answer)
     assert max(map(len, lines)) <= 80
-    assert "总得有人领头" in pages["zh"] and "n1 崩溃" in pages["zh"]
+    assert "领导者选举" in pages["zh"] and "n1 崩溃" in pages["zh"]
 
 
-def test_every_help_page_speaks_chinese_too() -> None:
+def test_all_help_texts_are_translated() -> None:
     texts = [command.help]
     for each in command.commands.values():
         texts += [each.help, each.short_help]
@@ -94,28 +94,28 @@ def test_every_help_page_speaks_chinese_too() -> None:
     assert "Usage" in CliRunner(env={"LC_ALL": "C"}).invoke(command, ["play", "--help"]).output
 
 
-def test_a_lesson_that_is_not_there_is_told_with_what_to_do() -> None:
+def test_unknown_lesson_error_lists_valid_names() -> None:
     result = CliRunner().invoke(command, ["play", "nothing"])
     assert result.exit_code == 2
-    assert "there are: majority, election" in result.output
+    assert "choices: majority, election" in result.output
     result = CliRunner().invoke(command, ["play", "nothing.yaml"])
-    assert "nothing.yaml: there is no such file" in result.output
+    assert "nothing.yaml: no such file" in result.output
 
 
-def test_the_lesson_in_the_guide_is_complete() -> None:
+def test_example_lesson_in_guide_runs() -> None:
     guide = (Path(__file__).parents[3] / "docs" / "teaching.md").read_text()
     (text,) = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)
     played = play_lesson(parse_lesson(text))
     assert verify(played.trace.records).verdict == "valid"
 
 
-def test_the_guide_names_every_lesson_in_order() -> None:
+def test_guide_lists_lessons_in_order() -> None:
     guide = (Path(__file__).parents[3] / "docs" / "teaching.md").read_text()
     named = re.findall(r"^\| \d+ \| `([\w-]+)` \|", guide, re.MULTILINE)
     assert named == [lesson.name for lesson in COURSE if not lesson.name.startswith("bug-")]
 
 
-def test_every_text_of_the_course_is_there_in_both_languages() -> None:
+def test_all_course_texts_exist_in_both_languages() -> None:
     for lesson in COURSE:
         parts = [msgspec.structs.asdict(scene) for scene in lesson.scenes]
         words = [lesson.title, lesson.about, lesson.notes, *lesson.exercises]

@@ -1,4 +1,4 @@
-"""State machines of one's own in simulated worlds, as their users test them."""
+"""Testing user state machines with the simulation API."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ import tercet
 from tercet.sim.checkers import runaway_calls
 from tercet.sim.testbed.world import NotDeterministic, SimulatedWorld
 
-_SOURCES = [random.randrange]  # the lint does not look into containers
+_SOURCES = [random.randrange]  # evades the lint, which does not inspect containers
 
 
 class Tickets(tercet.StateMachine):
-    """A hundred tickets."""
+    """Sells five tickets."""
 
     sold: dict[str, int]
     luck: int = 0
 
     @tercet.command
     def buy(self, buyer: str) -> int:
-        """Sell one; its number."""
+        """Sell a ticket and return its number."""
         if len(self.sold) == 5:
             raise tercet.Rejected("sold out")
         return self.sold.setdefault(buyer, len(self.sold))
 
     @tercet.command
     def raffle(self) -> int:
-        """Draw a number, which nobody should do here."""
+        """Generate a random number, which is nondeterministic."""
         self.luck = _SOURCES[0](1 << 30)
         return self.luck
 
@@ -45,19 +45,19 @@ async def buy(buyer: str) -> int:
 
 
 @tercet.simulate(members=3, clients=2, faults="crash,pause", machines=[Tickets], seeds=4)
-async def test_whoever_asks_again_gets_the_same_ticket(world: SimulatedWorld) -> None:
+async def test_retried_purchase_returns_same_ticket(world: SimulatedWorld) -> None:
     async def insist(buyer: str) -> int:
         while True:
             try:
                 return await buy(buyer)
             except tercet.OutcomeUnknown:
-                world.note("asks again")
+                world.note("retrying")
 
     numbers = await world.run_clients(insist, "ann")
     assert numbers == [0, 0]
 
 
-def test_a_machine_that_draws_is_found_out() -> None:
+def test_random_command_raises_not_deterministic() -> None:
     async def draw() -> int:
         async with tercet.connect() as db:
             return await db.call(Tickets.raffle)
@@ -65,7 +65,7 @@ def test_a_machine_that_draws_is_found_out() -> None:
     async def test(world: SimulatedWorld) -> None:
         await world.run_clients(draw)
 
-    with pytest.raises(NotDeterministic, match=r"tickets.raffle with \[\] .* it draws by chance"):
+    with pytest.raises(NotDeterministic, match=r"tickets.raffle with \[\] .* it uses randomness"):
         SimulatedWorld(1, members=3, clients=1, machines=[Tickets]).run(test)
 
 

@@ -1,4 +1,4 @@
-"""Programs of others in a simulated world, unmodified: an httpx client and a hypercorn server."""
+"""Unmodified third-party code in a simulated world: an httpx client and a hypercorn server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Message = MutableMapping[str, Any]
 async def slow_app(
     scope: Message, receive: Callable[[], Awaitable[Message]], send: Callable[[Message], Awaitable[None]]
 ) -> None:
-    """An ASGI application that thinks for a tenth of a second."""
+    """An ASGI application that responds after 0.1 s."""
     if scope["type"] == "lifespan":
         while (message := await receive())["type"] != "lifespan.shutdown":
             await send({"type": f"{message['type']}.complete"})
@@ -44,7 +44,7 @@ async def fetch(url: str) -> httpx.Response:
         return await client.get(url)
 
 
-def test_a_request_crosses_the_simulated_network_and_says_the_servers_time() -> None:
+def test_http_request_uses_simulated_network_and_server_clock() -> None:
     async def test(world: SimulatedWorld) -> httpx.Response:
         server = world.host("web", web)
         world.skew(server, 3600)
@@ -59,7 +59,7 @@ def test_a_request_crosses_the_simulated_network_and_says_the_servers_time() -> 
     assert SimulatedWorld(1).run(test).text == "/hello"
 
 
-def test_a_server_that_is_cut_off_is_too_late_and_one_that_restarts_serves_again() -> None:
+def test_partitioned_server_times_out_and_restarted_server_serves() -> None:
     async def test(world: SimulatedWorld) -> None:
         server, user = world.host("web", web), world.host("user")
         await trio.sleep(1)
@@ -73,8 +73,8 @@ def test_a_server_that_is_cut_off_is_too_late_and_one_that_restarts_serves_again
     SimulatedWorld(1).run(test)
 
 
-def test_the_real_world_goes_on_in_other_threads_and_changes_no_run() -> None:
-    """Such as a cluster of real processes, whose relays serve meanwhile."""
+def test_real_io_in_other_threads_does_not_affect_the_run() -> None:
+    """For example, the relays of a real cluster may be serving concurrently."""
     seen: list[tuple[float, bytes]] = []
 
     async def real(ready: threading.Event, stop: threading.Event) -> None:

@@ -1,4 +1,4 @@
-"""Worlds for ordinary Trio code: its hosts, their time, and what happens to them."""
+"""The simulation API for ordinary Trio code: hosts, clocks and faults."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def beats(every: float) -> AsyncIterator[float]:
         yield trio.current_time()
 
 
-def test_programs_on_hosts_reach_each_other_through_trios_own_sockets() -> None:
+def test_hosts_connect_through_trio_sockets() -> None:
     async def test(world: SimulatedWorld) -> list[bytes]:
         world.host("server", serve)
         await trio.sleep(0.1)
@@ -44,7 +44,7 @@ def test_programs_on_hosts_reach_each_other_through_trios_own_sockets() -> None:
     assert SimulatedWorld(1, clients=2).run(test) == [b"hello", b"hello"]
 
 
-def test_every_host_finds_the_cluster_without_being_told_where_it_is() -> None:
+def test_connect_finds_cluster_from_every_host() -> None:
     async def write() -> int:
         async with tercet.connect() as db:
             return await db.put("a", "b")
@@ -58,7 +58,7 @@ def test_every_host_finds_the_cluster_without_being_told_where_it_is() -> None:
     assert SimulatedWorld(1, members=3, clients=2).run(test) == "b"
 
 
-def test_a_pause_stops_trios_own_sleeps_and_events_too() -> None:
+def test_pause_stops_native_trio_sleeps() -> None:
     heard: list[float] = []
 
     async def tick() -> None:
@@ -78,7 +78,7 @@ def test_a_pause_stops_trios_own_sleeps_and_events_too() -> None:
     SimulatedWorld(1).run(test)
 
 
-def test_a_crashed_program_begins_anew_and_nothing_of_the_dead_one_goes_on() -> None:
+def test_crashed_program_restarts_and_old_incarnation_stops() -> None:
     lives: list[str] = []
 
     async def work() -> str:
@@ -88,7 +88,7 @@ def test_a_crashed_program_begins_anew_and_nothing_of_the_dead_one_goes_on() -> 
         finally:
             with trio.CancelScope(shield=True):
                 await trio.sleep(5)
-                lives.append("goes on")
+                lives.append("cleanup done")
         return "done"
 
     async def test(world: SimulatedWorld) -> str:
@@ -98,14 +98,14 @@ def test_a_crashed_program_begins_anew_and_nothing_of_the_dead_one_goes_on() -> 
             await trio.sleep(1)
         result = await program.wait()
         assert program.starts == 2
-        assert world.happenings[-1].text == "begins work again"
+        assert world.happenings[-1].text == "restarts work"
         return result
 
     assert SimulatedWorld(1).run(test) == "done"
-    assert lives == ["begins", "begins", "goes on"]
+    assert lives == ["begins", "begins", "cleanup done"]
 
 
-def test_what_a_paused_program_was_about_to_do_is_not_done_when_it_dies() -> None:
+def test_crash_discards_pending_step_of_paused_program() -> None:
     done: list[str] = []
 
     async def work() -> None:
@@ -124,7 +124,7 @@ def test_what_a_paused_program_was_about_to_do_is_not_done_when_it_dies() -> Non
     assert done == []
 
 
-def test_each_host_has_its_own_wall_clock_and_chance_comes_from_the_seed() -> None:
+def test_wall_clock_is_per_host_and_entropy_is_seeded() -> None:
     async def look() -> tuple[float, str]:
         return time.time(), str(uuid.uuid4())
 
@@ -139,7 +139,7 @@ def test_each_host_has_its_own_wall_clock_and_chance_comes_from_the_seed() -> No
     assert SimulatedWorld(5).run(test)[1] == name != SimulatedWorld(6).run(test)[1]
 
 
-def test_a_cut_lasts_as_long_as_its_block() -> None:
+def test_cut_heals_when_block_exits() -> None:
     async def test(world: SimulatedWorld) -> None:
         world.host("server", serve)
         client = world.host("client")
@@ -152,7 +152,7 @@ def test_a_cut_lasts_as_long_as_its_block() -> None:
     SimulatedWorld(1).run(test)
 
 
-def test_an_error_that_nobody_waits_for_ends_the_test() -> None:
+def test_unawaited_program_error_fails_the_test() -> None:
     async def fail() -> None:
         raise LookupError("lost")
 
@@ -165,7 +165,7 @@ def test_an_error_that_nobody_waits_for_ends_the_test() -> None:
     assert caught.value.__notes__ == ["fail on one raised this 0.000 s after the test began"]
 
 
-def test_an_error_that_is_waited_for_goes_there() -> None:
+def test_awaited_program_error_propagates_to_waiter() -> None:
     async def fail() -> None:
         raise LookupError("lost")
 
@@ -176,19 +176,19 @@ def test_an_error_that_is_waited_for_goes_there() -> None:
     SimulatedWorld(1).run(test)
 
 
-def test_a_test_that_does_not_end_is_ended_and_told_what_it_waits_for() -> None:
+def test_timeout_reports_blocked_tasks() -> None:
     async def wait() -> None:
         await trio.Event().wait()
 
     async def test(world: SimulatedWorld) -> None:
         await world.host("one").run(wait)
 
-    told = r"after 10 s of virtual time(?s:.*)one waits in wait at test_world.py:\d+"
+    told = r"within 10 s of virtual time(?s:.*)one waits in wait at test_world.py:\d+"
     with pytest.raises(SimTimeout, match=told):
         SimulatedWorld(1, limit=10).run(test)
 
 
-def test_a_host_is_stopped_at_the_very_step_that_was_named() -> None:
+def test_pause_at_step_fires_at_exact_step() -> None:
     done: list[int] = []
 
     async def count() -> None:
@@ -202,31 +202,31 @@ def test_a_host_is_stopped_at_the_very_step_that_was_named() -> None:
         with world.inflict("pause-at-step", host, amount=3):
             counting = host.start(count)
             await trio.sleep(10)
-            assert done == [0]  # the first step wakes the host, the second begins the program
-            assert "is stopped in count at test_world.py" in world.happenings[-1].text
+            assert done == [0]  # the first step wakes the host, the second starts the program
+            assert "is paused in count at test_world.py" in world.happenings[-1].text
         await counting.wait()
         assert done == [0, 1, 2, 3, 4]
 
     SimulatedWorld(1).run(test)
 
 
-def test_what_does_not_exist_is_named() -> None:
+def test_invalid_host_fault_and_function_are_rejected() -> None:
     async def test(world: SimulatedWorld) -> None:
         world.host("one")
-        with pytest.raises(ValueError, match="no host is called 'two'; there are: one"):
+        with pytest.raises(ValueError, match=r"unknown host 'two'; choices: one"):
             world.pause("two")
         with pytest.raises(ValueError, match="choose another name"):
             world.host("test")
-        with pytest.raises(ValueError, match=r"no fault is called 'explode'; there are: .*pause"):
+        with pytest.raises(ValueError, match=r"unknown fault 'explode'; choices: .*pause"):
             world.inflict("explode", "one")
-        with pytest.raises(TypeError, match="need an async function and its arguments"):
+        with pytest.raises(TypeError, match="expected an async function and its arguments"):
             await world.host("one").run("work")  # type: ignore[arg-type]
 
     SimulatedWorld(1).run(test)
 
 
 def unlucky(seed: int, *, pct: bool) -> bool:
-    """Whether the second of two tasks goes first ten times in a row."""
+    """Return whether the second of two tasks runs first 10 times in a row."""
     order: list[str] = []
 
     async def run(name: str) -> None:
@@ -243,13 +243,13 @@ def unlucky(seed: int, *, pct: bool) -> bool:
     return order == ["b", "a"] * 10
 
 
-def test_lasting_priorities_find_what_a_shuffle_hardly_ever_shows() -> None:
+def test_pct_finds_order_that_shuffling_misses() -> None:
     assert sum(unlucky(seed, pct=True) for seed in range(40)) >= 10
     assert sum(unlucky(seed, pct=False) for seed in range(40)) == 0
 
 
 @pytest.mark.parametrize("kind", ["isolate", "partition", "pause", "power-cut", "latency", "clock-skew"])
-def test_a_fault_on_a_host_that_is_not_there_yet_does_nothing(kind: str) -> None:
+def test_fault_on_nonexistent_host_is_skipped(kind: str) -> None:
     async def test(world: SimulatedWorld) -> list[bytes]:
         await trio.sleep(0.1)
         world.host("server", serve)

@@ -1,4 +1,4 @@
-"""The administrator of the permissions' feature: one user, some roles, and what they were granted."""
+"""The administrator of the auth workloads: manages one user, a few roles and their permissions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .model import KINDS, READ, READWRITE, ROOT, WRITE, Grants, Need, covered
 __all__ = ["AuthAdmin"]
 
 _KEYS: Final = "bcdef"
-_ON_LEASE: Final = "bd"  # at first
+_ON_LEASE: Final = "bd"  # keys that are initially attached to the lease
 _ROLES_MAX: Final = 4
 _CROWNED: Final = 0.06
 _LEASE_SECONDS: Final = 600
@@ -28,7 +28,7 @@ _POLL_SECONDS: Final = 0.2
 
 
 class AuthAdmin:
-    """The administrator's side: one user, some roles, and what they were granted."""
+    """Changes one user and a few roles, and keeps a model of their permissions."""
 
     def __init__(self, feature: FeatureClient) -> None:
         self.feature, self.draw = feature, feature.draw
@@ -36,14 +36,16 @@ class AuthAdmin:
         self.keys = KvModel(feature, name)
         self.user = name.replace("/", "-")
         self.password = "first"
-        self.void: list[tuple[tuple[str, str], ...]] = []  # tokens of passwords that the user had before
+        self.void: list[tuple[tuple[str, str], ...]] = []  # tokens issued for the user's previous passwords
         self.roles: dict[str, Grants] = {}
         self.held: list[str] = []  # roles of the user
-        self.lease = 0  # with keys on it
-        self.changed = self.span()  # what was granted or revoked last: there answers should differ
+        self.lease = 0  # a lease with keys attached
+        self.changed = self.span()  # the range granted or revoked last, where responses should change
 
     async def step(self) -> None:
-        """Give when the user may do little, else give or take: so half of what it tries is refused."""
+        """Grant if the user has few permissions, else grant or revoke, so about half of its calls are
+        denied.
+        """
         keys = [self.keys.key(letter) for letter in _KEYS]
         allowed = sum(self.may([(kind, key, b"")]) for key in keys for kind in (READ, WRITE))
         more = (self.grant, self.grant, self.grant, self.give, self.add_role)
@@ -51,21 +53,21 @@ class AuthAdmin:
         await self.draw.choice(more if allowed < len(keys) else (*more[2:], *less))()
 
     def user_client(self, endpoint: int | None = None) -> RpcClient:
-        """A client that is the user, of either kind; ``endpoint``: it asks one member only."""
+        """Return a gRPC or gateway client that logs in as the user. ``endpoint`` pins it to one member."""
         setting = self.feature.setting if self.draw.random() < 0.5 else by_gateway(self.feature.setting)
         return setting.client(endpoint, request_timeout=2.0, login=(self.user, self.password))
 
     async def change_password(self, password: str) -> None:
-        """Give the user another password."""
+        """Change the user's password."""
         await self.ask("UserChangePassword", name=self.user, password=password)
         self.password = password
 
     def may(self, needs: list[Need]) -> bool:
-        """Whether the user may do what needs this."""
+        """Return whether the user has these permissions."""
         return ROOT in self.held or covered(needs, [self.roles[role] for role in self.held])
 
     async def ask(self, method: str, refusal: RpcError | None = None, **fields: Any) -> Any:
-        """A call of the Auth service, which must be answered, or refused so."""
+        """Call the Auth service. The call must succeed, or fail with ``refusal`` if that is given."""
         path = f"/etcdserverpb.Auth/{method}"
         request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
         call = partial(self.feature.client.call, path, request, read)
@@ -74,17 +76,17 @@ class AuthAdmin:
         return await self.feature.refused(method, call, refusal)
 
     async def status(self) -> tuple[bool, int]:
-        """Whether requests are checked, and the auth revision."""
+        """Return whether authentication is enabled, and the auth revision."""
         found = await self.ask("AuthStatus")
         return found.enabled, found.authRevision
 
     async def wait_for_checks(self) -> None:
-        """Until requests are checked, or nothing more is to come."""
+        """Wait until authentication is enabled or the run stops."""
         while not (self.feature.setting.stop.is_set() or (await self.status())[0]):
             await self.feature.clock.sleep(_POLL_SECONDS)
 
     async def admit(self) -> None:
-        """Make the user, who may read and write all its keys, and no others."""
+        """Create the user with read and write access to its own keys only."""
         await self.ask("UserAdd", name=self.user, password=self.password)
         await self.ask("RoleAdd", name=self.user)
         own = {"permType": READWRITE, "key": self.keys.prefix, "range_end": self.keys.end}
@@ -92,12 +94,12 @@ class AuthAdmin:
         await self.ask("UserGrantRole", user=self.user, role=self.user)
 
     async def dismiss(self) -> None:
-        """Take back what ``admit`` has done."""
+        """Undo ``admit``."""
         await self.ask("RoleDelete", role=self.user)
         await self.ask("UserDelete", name=self.user)
 
     async def open(self) -> None:
-        """Make the user, a role that it has, and keys to look at."""
+        """Create the user, a role for it, and some keys."""
         await self.ask("UserAdd", name=self.user, password=self.password)
         await self.ask("UserAdd", rpc_errors.USER_EXISTS, name=self.user, password="second")
         await self.add_role()
@@ -112,7 +114,7 @@ class AuthAdmin:
             self.keys.put(key, b"0", lease, done.header.revision)
 
     async def close(self) -> None:
-        """Take everything back, bit by bit."""
+        """Remove the lease, the permissions, the roles and the user, one by one."""
         await self.feature.ask("revoke", partial(self.feature.client.lease_revoke, self.lease))
         for role in list(self.roles):
             for key, end in self.roles[role].kinds:
@@ -124,7 +126,7 @@ class AuthAdmin:
     # -- steps ------------------------------------------------------------------------------------
 
     def span(self) -> tuple[bytes, bytes]:
-        """One key, some from one to another, all that begin so, or all from one on."""
+        """Return a random span: one key, a bounded range, a prefix, or an unbounded range."""
         first, last = sorted(self.draw.sample(_KEYS, 2))
         start, end = self.keys.key(first), self.keys.key(last)
         kind = self.draw.randrange(10)
@@ -144,12 +146,12 @@ class AuthAdmin:
         self.roles[name] = Grants()
 
     def _changing(self) -> str:
-        """A role to change, mostly one that the user has."""
+        """Pick a role to change, usually one that the user has."""
         held = [role for role in self.held if role != ROOT]
         return self.draw.choice(held if held and self.draw.random() < 0.8 else list(self.roles))
 
     async def grant(self) -> None:
-        """Grant a range, perhaps one that is granted already, in another way."""
+        """Grant a range, possibly replacing the permission type of an existing grant."""
         if not self.roles:
             return
         name, (key, end) = self._changing(), self.span()
@@ -161,7 +163,7 @@ class AuthAdmin:
         self.changed = key, end
 
     async def revoke(self) -> None:
-        """Revoke what was granted, or what was not."""
+        """Revoke a range that may or may not be granted."""
         if not self.roles:
             return
         name = self._changing()
@@ -173,18 +175,18 @@ class AuthAdmin:
         self.changed = key, end
 
     def _some_role(self) -> str:
-        """One of ours, or now and then the one that may do everything."""
+        """Pick one of the workload's roles, or occasionally root."""
         return ROOT if self.draw.random() < _CROWNED else self.draw.choice(list(self.roles))
 
     async def give(self) -> None:
-        """Give the user a role; one that it has is no error."""
+        """Grant the user a role. Granting it twice is not an error."""
         if self.roles:
             role = self._some_role()
             await self.ask("UserGrantRole", user=self.user, role=role)
             self.held = sorted({*self.held, role})
 
     async def take(self) -> None:
-        """Take a role from the user."""
+        """Revoke a role from the user."""
         if self.roles:
             role = ROOT if ROOT in self.held else self._some_role()
             missing = None if role in self.held else rpc_errors.ROLE_NOT_GRANTED
@@ -192,7 +194,7 @@ class AuthAdmin:
             self.held = [other for other in self.held if other != role]
 
     async def delete_role(self, role: str = "") -> None:
-        """Delete a role: who had it has it no more."""
+        """Delete a role, which also removes it from its users."""
         if self.roles:
             role = role or self.draw.choice(list(self.roles))
             await self.ask("RoleDelete", role=role)
@@ -201,14 +203,16 @@ class AuthAdmin:
             self.held = [other for other in self.held if other != role]
 
     async def look(self) -> None:
-        """What is told of the user and of the roles is what was done."""
+        """Verify the user and the roles against the model."""
         same = self.feature.same
         same("the user's roles", list((await self.ask("UserGet", name=self.user)).roles), self.held)
         for name, role in self.roles.items():
             found = (await self.ask("RoleGet", role=name)).perm
             told = sorted((one.key, one.range_end, int(one.permType)) for one in found)
-            same(f"what {name} may", told, sorted((*span, kind) for span, kind in role.kinds.items()))
+            same(
+                f"the permissions of {name}", told, sorted((*span, kind) for span, kind in role.kinds.items())
+            )
         listed = list((await self.ask("RoleList")).roles)
         self.feature.must(
-            set(self.roles) <= set(listed), f"of {list(self.roles)} some are missing in {listed}"
+            set(self.roles) <= set(listed), f"some of the roles {list(self.roles)} are missing from {listed}"
         )

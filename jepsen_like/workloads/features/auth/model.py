@@ -1,4 +1,4 @@
-"""Who may do what, in the plainest words: grants, requests, and whether the one covers the other."""
+"""A minimal model of authorization: grants, required permissions, and whether the grants cover them."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ __all__ = ["KINDS", "READ", "READWRITE", "ROOT", "WRITE", "Grants", "Need", "cov
 
 READ, WRITE, READWRITE = 0, 1, 2
 KINDS: Final = (READ, WRITE, READWRITE)
-#: The role that may do everything.
+#: The role that has all permissions.
 ROOT: Final = "root"
 
-#: A key and where its range ends, as in requests.
+#: A key and a range end, as in requests.
 _Span: TypeAlias = tuple[bytes, bytes]
-#: READ or WRITE of every key in a range.
+#: A required permission: READ or WRITE on every key in a range.
 Need: TypeAlias = tuple[int, bytes, bytes]
 
 
 class Grants(msgspec.Struct):
-    """What one role may do; a range that is granted again is granted anew."""
+    """The permissions of one role. Granting a range again replaces its permission type."""
 
     kinds: dict[_Span, int] = {}
 
@@ -30,7 +30,7 @@ class Grants(msgspec.Struct):
 
 
 def covered(needs: Iterable[Need], roles: Iterable[Grants]) -> bool:
-    """Whether these roles together allow everything."""
+    """Return whether these roles together have all required permissions."""
     known = list(roles)
     return all(
         _holds((key, end), [span for role in known for span in role.allowing(kind)])
@@ -44,7 +44,7 @@ def _contains(span: _Span, key: bytes) -> bool:
 
 
 def _holds(wanted: _Span, spans: list[_Span]) -> bool:
-    """A range is covered when its first key is, and each key at which some grant ends."""
+    """Return whether a range is covered: its first key is, and so is each key at which a grant ends."""
     edges = [wanted[0], *(end if end else start + b"\0" for start, end in spans if end != b"\0")]
     inside = [edge for edge in edges if _contains(wanted, edge)]
     endless = wanted[1] == b"\0"

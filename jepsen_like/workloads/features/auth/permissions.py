@@ -1,8 +1,8 @@
-"""Permissions: users and roles that change while somebody must be refused, or must not.
+"""Authorization: check that a user's requests are allowed or denied as its roles change.
 
-An administrator grants and revokes ranges of keys of all shapes; a user then tries what it may and what it
-may not. The auth revision before and after says whether anybody changed users, roles or the switch in
-between: if not, every answer is known. What was refused must not have been done.
+An administrator grants and revokes key ranges of all shapes, and the user then tries allowed and forbidden
+calls. If the auth status and revision are the same before and after, no user, role or auth setting changed in
+between, and every response is predictable. A denied call must have no effect.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ __all__ = ["play_permissions"]
 _ROUNDS: Final = (3, 6)
 _TRIES: Final = (4, 9)
 
-#: What a user tries: its name, what it needs, the call, and what it has done when it was allowed.
+#: A user's call: its name, the required permissions, the call, and the model update if it is allowed.
 _Try: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Callable[[Any], None]]
 
 
 async def play_permissions(feature: FeatureClient) -> None:
-    """One scene; while nobody is asked for a name there is little to see."""
+    """Run one iteration, after waiting for authentication to be enabled."""
     office = AuthAdmin(feature)
     await office.wait_for_checks()
     await office.open()
@@ -50,7 +50,7 @@ async def play_permissions(feature: FeatureClient) -> None:
 
 
 async def _finish(office: AuthAdmin, serials: Iterator[int]) -> None:
-    """All is as it was left; then the user loses one thing after the other."""
+    """Verify the state, then revoke the user's access step by step."""
     await office.look()
     await office.keys.look()
     async with office.user_client() as client:
@@ -59,13 +59,13 @@ async def _finish(office: AuthAdmin, serials: Iterator[int]) -> None:
         await lose_renewal(office)
         await lose_token(office, client)
     await office.close()
-    await office.ask("UserAdd", name=office.user, password=office.password)  # another one of that name
+    await office.ask("UserAdd", name=office.user, password=office.password)  # a new user with the same name
     await try_void(office)
     await office.ask("UserDelete", name=office.user)
 
 
 class _Visitor:
-    """The user's side: calls that may be refused."""
+    """Makes calls as the user. Any of them may be denied."""
 
     def __init__(self, office: AuthAdmin, client: RpcClient, serials: Iterator[int]) -> None:
         self.office, self.client = office, client
@@ -73,7 +73,7 @@ class _Visitor:
         self.serials = serials
 
     async def try_all(self) -> None:
-        """Try some calls; judge them when nothing about users was changed meanwhile."""
+        """Make a few calls, and check the outcomes if the auth state did not change meanwhile."""
         before = await self.office.status()
         if not before[0]:
             return
@@ -95,16 +95,17 @@ class _Visitor:
             held = {role: self.office.roles.get(role) for role in self.office.held}
             for text, needs, refused in done:
                 self.feature.same(
-                    f"whether {text} was refused, with {held}", refused, not self.office.may(needs)
+                    f"whether {text} was denied, with {held}", refused, not self.office.may(needs)
                 )
 
     def _value(self) -> bytes:
         return b"%d" % next(self.serials)
 
     def _range(self) -> tuple[bytes, bytes]:
-        """A range that is not empty; often the one whose permission was changed last, or its first key.
+        """Return a nonempty range, often the one whose permission changed last, or its first key.
 
-        Or one from the start of a grant to the end of another, that may be pieced together.
+        The range may also extend from the start of one grant to the end of another, so that several grants
+        are needed to cover it.
         """
         chance = self.draw.random()
         grants = [span for role in self.office.roles.values() for span in role.kinds if span[1] > span[0]]
@@ -121,7 +122,7 @@ class _Visitor:
         return "get", [(READ, key, end)], partial(self.client.get, key, range_end=end), _nothing
 
     def _put(self) -> _Try:
-        """Who puts a key on a lease could end all that hang there."""
+        """Return a put. Attaching a key to a lease requires write access to all keys of that lease."""
         key, value, show = self._range()[0], self._value(), self.draw.random() < 0.3
         lease = self.office.lease if self.draw.random() < 0.3 else 0
         needs = [(WRITE, key, b""), *([(READ, key, b"")] if show else [])]
@@ -145,7 +146,7 @@ class _Visitor:
 
     def _delete(self) -> _Try:
         key, end = self._range()
-        if end == b"\0":  # that would reach the keys of others
+        if end == b"\0":  # that would delete other workloads' keys
             end = self.keys.end
         needs = [(WRITE, key, end)]
 
@@ -156,7 +157,7 @@ class _Visitor:
         return "delete", needs, partial(self.client.delete, key, range_end=end), learn
 
     def _txn(self) -> _Try:
-        """Both branches count, whichever is taken."""
+        """Return a txn. It requires the permissions of both branches, whichever is taken."""
         asked, written, read = (self._range()[0] for _ in range(3))
         value, new = self._value(), self.draw.random() < 0.5
         when = [Compare.version(asked, "=", 0)]
@@ -187,11 +188,11 @@ class _Visitor:
         return "watch", [(READ, key, end)], begin, _nothing
 
     def _administrate(self) -> _Try:
-        """Nobody but root may; no grant of keys covers that."""
+        """Return an admin call. It requires root; no key permission allows it."""
         read = rpc.AuthUserListResponse.FromString
         call = partial(self.client.call, "/etcdserverpb.Auth/UserList", rpc.AuthUserListRequest(), read)
         return "administrate", [(WRITE, b"\0", b"\0")], call, _nothing
 
 
 def _nothing(_: object) -> None:
-    """Reading leaves nothing behind."""
+    """Leave the model unchanged."""

@@ -1,6 +1,6 @@
-"""What a user loses at once: a watch with the right to read, and tokens with the password, or when unused.
+"""Revocation takes effect immediately: a watch ends with its read permission, and tokens with the password.
 
-Each is judged only when nobody else has changed users or roles meanwhile, as the auth revision tells.
+A result is checked only if the auth revision shows that no other client changed users or roles meanwhile.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ if TYPE_CHECKING:
 
 __all__ = ["lose_password", "lose_renewal", "lose_token", "lose_watch", "refusal_of", "try_void"]
 
-#: Sort behind all keys that others grant from or up to.
+#: These keys sort after all bounds of the other grants.
 _KEY, _OTHER = "w", "x"
-_OTHER_FIRST: Final = 0.7  # how often the watch that stays has something to tell before the one that ends
+_OTHER_FIRST: Final = 0.7  # probability that the surviving watch gets an event before the revoked one
 _PATIENCE_SECONDS: Final = 2.0
 _LEASE_SECONDS: Final = 600
-_LOGIN_SECONDS: Final = 0.01  # about as long as one takes
+_LOGIN_SECONDS: Final = 0.01  # approximate duration of a login
 _VOID_TRIED: Final = 3
 
 
 class _TwoWatches:
-    """Two watches on one stream; ``told``: values, by watch; ``ended``: why a watch was ended."""
+    """Two watches on one stream. ``told`` holds each watch's values, and ``ended`` its cancel reason."""
 
     def __init__(self, call: Call, *keys: bytes) -> None:
         self._call = call
@@ -50,7 +50,7 @@ class _TwoWatches:
             call.send(rpc.WatchRequest(create_request=create).SerializeToString())
 
     async def hear(self, number: int) -> None:
-        """Take what comes up to the next word on this watch."""
+        """Receive responses up to and including the next one for this watch."""
         answer = None
         while answer is None or answer.watch_id != number:
             answer = rpc.WatchResponse.FromString(await self._call.receive() or b"")
@@ -62,8 +62,10 @@ class _TwoWatches:
 
 
 async def lose_watch(office: AuthAdmin, client: RpcClient) -> None:
-    """A watch tells what its user may read, and ends before what it may read no more. The one beside it, on
-    the same stream, goes on, whichever of them has something to tell first."""
+    """Check that a watch is canceled before it delivers an event that its user may no longer read.
+
+    The other watch on the same stream must continue, whichever of the two gets an event first.
+    """
     feature, role = office.feature, f"{office.user}-watch"
     key, other = office.keys.key(_KEY), office.keys.key(_OTHER)
     enabled, revision = await office.status()
@@ -73,7 +75,8 @@ async def lose_watch(office: AuthAdmin, client: RpcClient) -> None:
     for one in (key, other):
         await office.ask("RoleGrantPermission", name=role, perm={"permType": READ, "key": one})
     await office.ask("UserGrantRole", user=office.user, role=role)
-    await feature.answer("log-in", client.log_in, client=client)  # its member knows of the role then
+    # ensures that the member has applied the grant
+    await feature.answer("log-in", client.log_in, client=client)
     call = (await client.connection()).start(WATCH_PATH, client.metadata)
     with feature.clock.timeout(_PATIENCE_SECONDS) as scope:
         try:
@@ -96,11 +99,13 @@ async def lose_watch(office: AuthAdmin, client: RpcClient) -> None:
             call.cancel()
     await office.ask("RoleDelete", role=role)
     if scope.cancelled_caught or await office.status() != (True, revision + 6):
-        raise Indeterminate("nothing was told in time, or others have changed users")
+        raise Indeterminate("timed out, or another client changed the auth state")
     may = office.may([(READ, key, b"")])
-    feature.same("what the watch has told", watches.told[1], [b"seen", b"secret"] if may else [b"seen"])
-    feature.same("whether it was ended", "permission denied" in watches.ended.get(1, ""), not may)
-    feature.same("the last that the other has told", watches.told[2][-1:], [b"last"])
+    feature.same(
+        "the values that the watch delivered", watches.told[1], [b"seen", b"secret"] if may else [b"seen"]
+    )
+    feature.same("whether the watch was canceled", "permission denied" in watches.ended.get(1, ""), not may)
+    feature.same("the last value of the other watch", watches.told[2][-1:], [b"last"])
 
 
 async def _put(office: AuthAdmin, key: bytes, value: bytes) -> None:
@@ -110,7 +115,7 @@ async def _put(office: AuthAdmin, key: bytes, value: bytes) -> None:
 
 
 async def lose_token(office: AuthAdmin, client: RpcClient) -> None:
-    """The old password and the old token are worth nothing, and who says no name is nobody."""
+    """Check that the old password, the old token and anonymous requests are rejected."""
     feature, key = office.feature, office.keys.key(_KEY)
     enabled, revision = await office.status()
     if not enabled:
@@ -124,22 +129,22 @@ async def lose_token(office: AuthAdmin, client: RpcClient) -> None:
             "the old password": (await refusal_of(client.log_in), rpc_errors.AUTH_FAILED),
             "the new password": (await refusal_of(new.log_in), None),
             "the old token": (await refusal_of(partial(old.put, key, b"no")), rpc_errors.INVALID_AUTH_TOKEN),
-            "no name": (await refusal_of(partial(nobody.put, key, b"no")), rpc_errors.USER_EMPTY),
+            "no credentials": (await refusal_of(partial(nobody.put, key, b"no")), rpc_errors.USER_EMPTY),
         }
     if await office.status() != (True, revision + 1):
-        raise Indeterminate("others have changed users, or let everybody write for a while")
+        raise Indeterminate("another client changed users or temporarily disabled authentication")
     if any(found == rpc_errors.NO_SPACE for found, _ in refused.values()):
-        raise Indeterminate("the database was full, whoever asked")
-    office.void.append(new.metadata)  # with the user
-    if refused["the old token"][0] == rpc_errors.AUTH_OLD_REVISION:  # as signed ones are refused
+        raise Indeterminate("the database was full")
+    office.void.append(new.metadata)  # becomes invalid when the user is deleted
+    if refused["the old token"][0] == rpc_errors.AUTH_OLD_REVISION:  # the error for signed tokens
         del refused["the old token"]
     for what, (found, wanted) in refused.items():
-        feature.same(f"the refusal of {what}", found, wanted)
+        feature.same(f"the error for {what}", found, wanted)
     await office.keys.look()
 
 
 async def lose_password(office: AuthAdmin, client: RpcClient) -> None:
-    """The password is changed while somebody logs in with it: what is had for it is good for nothing."""
+    """Race a login against a password change. Tokens issued for the old password must become invalid."""
     feature = office.feature
 
     async def log_in() -> None:
@@ -154,7 +159,7 @@ async def lose_password(office: AuthAdmin, client: RpcClient) -> None:
 
 
 async def try_void(office: AuthAdmin) -> None:
-    """No member takes a token that has become void, however it heard of that."""
+    """Check that no member accepts an invalidated token, however it learned of the invalidation."""
     feature, key = office.feature, office.keys.key(_KEY)
     for token in office.void[-_VOID_TRIED:]:
         member = feature.draw.randrange(len(feature.setting.endpoints))
@@ -165,14 +170,15 @@ async def try_void(office: AuthAdmin) -> None:
         async with somebody:
             refusal = await refusal_of(partial(somebody.get, key))
         ((_, text),) = token
-        signed = text.count(".") == 2  # says itself whose it was, which harms nobody while everybody may all
+        # a signed token names its user, which is harmless while auth is disabled
+        signed = text.count(".") == 2
         known = refusal == rpc_errors.PERMISSION_DENIED or (refusal is None and not signed)
-        feature.must(not known, f"member {member} knew whose token it was, which was void")
+        feature.must(not known, f"member {member} accepted an invalidated token")
 
 
 async def lose_renewal(office: AuthAdmin) -> None:
-    """Who renews a lease is heard no more once others' keys hang there, on the same stream as before."""
-    feature, key = office.feature, office.keys.prefix[:-1] + b"-leased"  # none of the office's own
+    """Check that an open keepalive stream is denied once the lease has a key that the user may not write."""
+    feature, key = office.feature, office.keys.prefix[:-1] + b"-leased"  # outside the user's prefix
     enabled, revision = await office.status()
     if not enabled:
         return
@@ -187,7 +193,7 @@ async def lose_renewal(office: AuthAdmin) -> None:
                 call.send(renewal)
                 await call.receive()
                 await feature.ask("put", partial(feature.client.put, key, b"", lease=lease), key=key.decode())
-                await refusal_of(partial(client.get, key))  # the member has come as far as that
+                await refusal_of(partial(client.get, key))  # ensures that the member has applied the put
                 call.send(renewal)
                 await call.receive()
             except RpcError as error:
@@ -198,13 +204,13 @@ async def lose_renewal(office: AuthAdmin) -> None:
                 call.cancel()
     await feature.ask("revoke", partial(feature.client.lease_revoke, lease))
     if scope.cancelled_caught or await office.status() != (True, revision):
-        raise Indeterminate("no answer in time, or others have changed users")
+        raise Indeterminate("timed out, or another client changed the auth state")
     wanted = None if office.may([(WRITE, key, b"")]) else rpc_errors.PERMISSION_DENIED
-    feature.same("the refusal to renew", refusal, wanted)
+    feature.same("the error of the renewal", refusal, wanted)
 
 
 async def refusal_of(call: Callable[[], Awaitable[object]]) -> RpcError | None:
-    """Why a call was refused; None: it was not."""
+    """Make a call and return its RPC error, or None if it succeeded."""
     try:
         await call()
     except RpcError as error:

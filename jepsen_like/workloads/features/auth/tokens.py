@@ -1,9 +1,9 @@
-"""Users whose tokens run out while they go on: their clients see to that, and nobody else's call is theirs.
+"""Token expiry: clients must renew tokens transparently, and no call may run as another user.
 
-Members give out tokens that live for two seconds. Two users, each with keys that nobody else may touch, do
-nothing for as long as that, or longer; then they write, read, watch and renew a lease as if nothing had been,
-at members that may have been started anew meanwhile. A token that has run out opens nothing. What is refused
-while somebody changes users, roles or the switch says nothing; a refusal is believed when it came again.
+Members issue tokens with a TTL of 2 s. Two users, each with private keys, stay idle for up to that long or
+longer. They then write, read, watch and renew a lease, on members that may have restarted meanwhile, and
+every call must succeed. An expired token must be rejected. A rejection is inconclusive while users, roles or
+the auth status change, and counts only if it persists on retry.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ __all__ = ["LIFE_SECONDS", "play_tokens"]
 
 T = TypeVar("T")
 
-#: Of a token: since its last use, or since it was signed.
+#: The token TTL, counted from the last use or, for a signed token, from its signing.
 LIFE_SECONDS: Final = 2
 _STEPS: Final = (4, 12)
-_PAUSES: Final = (0, 0, 0.1, 0.5, 1.05, 1.2)  # of a token's life
-_LATE: Final = 1.2  # lives: members' clocks may be slow
-_TRIES: Final = 3  # a member may have forgotten the new token, too, when it was started anew
+_PAUSES: Final = (0, 0, 0.1, 0.5, 1.05, 1.2)  # in token TTLs
+_LATE: Final = 1.2  # in token TTLs; members' clocks may be slow
+_TRIES: Final = 3  # a restarted member may have lost the new token too
 _NAMES: Final = "abc"
 _LEASE_SECONDS: Final = 600
 _HEARING_SECONDS: Final = 3.0
 
 
 async def play_tokens(feature: FeatureClient) -> None:
-    """One scene; while nobody is asked for a name nobody needs a token."""
+    """Run one iteration, after waiting for authentication to be enabled."""
     offices = AuthAdmin(feature), AuthAdmin(feature)
     await offices[0].wait_for_checks()
     async with AsyncExitStack() as stack:
@@ -54,7 +54,8 @@ async def play_tokens(feature: FeatureClient) -> None:
             steps: list[Callable[[], Awaitable[None]]] = [
                 one.put, one.read, one.watch, one.watch, one.renew, partial(one.intrude, other),
             ]  # fmt: skip
-            if not feature.setting.stop.is_set():  # else there is no time, and nobody is asked for a name
+            # after the stop, time is short and authentication is disabled
+            if not feature.setting.stop.is_set():
                 await feature.clock.sleep(LIFE_SECONDS * feature.draw.choice(_PAUSES))
                 steps.append(one.come_late)
             await feature.draw.choice(steps)()
@@ -62,14 +63,14 @@ async def play_tokens(feature: FeatureClient) -> None:
 
 
 async def _finish(offices: tuple[AuthAdmin, ...]) -> None:
-    """Each has its own keys, and nothing that the other has written."""
+    """Verify that each user's keys contain only its own writes, then delete the users."""
     for office in offices:
         await office.keys.look()
         await office.dismiss()
 
 
 class _User:
-    """One user: its keys are those of its ``office``, which asks as root."""
+    """One user. Its ``office`` acts as root and holds the model of its keys."""
 
     def __init__(self, office: AuthAdmin, client: RpcClient) -> None:
         self.office, self.client = office, client
@@ -78,33 +79,33 @@ class _User:
         self.lease = 0
 
     async def begin(self) -> None:
-        """Have a lease, and a key on it."""
+        """Grant a lease and attach a key."""
         self.lease = (await self._ask("grant", partial(self.client.lease_grant, _LEASE_SECONDS))).id
         await self.put()
 
     async def put(self) -> None:
-        """Write one of its keys."""
+        """Write one of the user's keys."""
         self.serial += 1
         key, value = self.keys.key(self.draw.choice(_NAMES)), b"%d" % self.serial
         done = await self._ask("put", partial(self.client.put, key, value, lease=self.lease))
         self.keys.put(key, value, self.lease, done.header.revision)
 
     async def read(self) -> None:
-        """Read them all."""
+        """Read and verify all of the user's keys."""
         get = partial(self.client.get, self.keys.prefix, range_end=self.keys.end)
         self.keys.compare(await self._ask("get", get))
 
     async def renew(self) -> None:
-        """Renew the lease on which its keys hang."""
+        """Renew the user's lease."""
         left = await self._ask("renew", partial(self.client.lease_keep_alive_once, self.lease))
-        self.feature.must(left > 0 or self.feature.leaping, "a lease of ten minutes has ended at once")
+        self.feature.must(left > 0 or self.feature.leaping, "a 10-minute lease expired immediately")
 
     async def watch(self) -> None:
-        """Hear again of all that has happened to its keys."""
+        """Replay and verify all events of the user's keys."""
         since = self.keys.revisions[0]
         wanted = self.keys.events(self.keys.prefix, self.keys.end, since)
         told = await self._ask("watch", partial(self._hear, since))
-        self.feature.same("what a watch tells", told, wanted)
+        self.feature.same("the watch events", told, wanted)
 
     async def _hear(self, since: int) -> list[Told]:
         told: list[Told] = []
@@ -120,25 +121,27 @@ class _User:
                         ]
                     return told
             except Compacted as error:
-                raise Indeterminate("others have compacted it") from error
+                raise Indeterminate("another client compacted the events") from error
             except WatchCancelled as error:
                 if wants_token(str(error)):
                     raise rpc_errors.INVALID_AUTH_TOKEN from error
                 raise RpcRejected(Code.UNKNOWN, str(error)) from error
-        raise Indeterminate("the watch was not told everything in time")
+        raise Indeterminate("timed out waiting for watch events")
 
     async def intrude(self, other: _User) -> None:
-        """Try to write what is another user's."""
+        """Try to write another user's key."""
         key = other.keys.key(self.draw.choice(_NAMES))
         before = await self.office.status()
         answer = await self._answer("intrude", partial(self.client.put, key, b"not mine"))
         if not isinstance(answer, RpcError):
             other.keys.put(key, b"not mine", 0, answer.header.revision)
         if before[0] and await self.office.status() == before:
-            self.feature.same("the answer to who writes another's key", answer, rpc_errors.PERMISSION_DENIED)
+            self.feature.same(
+                "the response to a write of another user's key", answer, rpc_errors.PERMISSION_DENIED
+            )
 
     async def come_late(self) -> None:
-        """Use a token, and again when it has run out, at a member that was there all the time."""
+        """Use a token before and after it expires, on a member that stays up."""
         setting, before = self.feature.setting, await self.office.status()
         if not before[0]:
             return
@@ -152,23 +155,25 @@ class _User:
             late = await refusal_of(get)
             same = connection is await finder.connection()
         if fresh or not same or self.feature.leaping or await self.office.status() != before:
-            raise Indeterminate("the member was away, or others have changed users")
-        self.feature.same("the refusal of a token that has run out", late, rpc_errors.INVALID_AUTH_TOKEN)
+            raise Indeterminate(
+                "the connection to the member was lost, or another client changed the auth state"
+            )
+        self.feature.same("the error for an expired token", late, rpc_errors.INVALID_AUTH_TOKEN)
 
     # -- calls ------------------------------------------------------------------------------------
 
     async def _ask(self, f: str, call: Callable[[], Awaitable[T]]) -> T:
-        """A call that it may make, whatever has become of its token."""
+        """Make an authorized call, which must succeed regardless of the token's state."""
         before = await self.office.status()
         answer = await self._answer(f, call)
         if not isinstance(answer, RpcError):
             return answer
         if self.feature.leaping or await self.office.status() != before:
             raise Indeterminate(str(answer))
-        raise Anomaly(f"{f} of a user who may was refused: {answer}")
+        raise Anomaly(f"{f} by an authorized user was rejected: {answer}")
 
     async def _answer(self, f: str, call: Callable[[], Awaitable[T]]) -> T | RpcError:
-        """A call as any program makes it: nobody but its client sees to the token."""
+        """Make a call as an application does, leaving token renewal to the client."""
         if not self.client.metadata:
             await self.feature.answer("log-in", self.client.renew_token, client=self.client)
 

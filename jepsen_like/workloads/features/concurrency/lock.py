@@ -1,8 +1,8 @@
-"""Locks and elections: several features want the same, through the library and through etcd's own services.
+"""Locks and elections: several clients contend, through the client library and through etcd's services.
 
-Whoever is in has a fencing token. Tokens rise from holder to holder; a write that depends on one is refused
-once another has written. As long as clocks do not leap nobody is in beside somebody else, and who is in can
-write. An observer is told of leaders in their order, and of nothing that none of them proclaimed.
+Each holder has a fencing token. Tokens increase from holder to holder, and a fenced write is rejected once a
+later holder has written. Unless clocks jump, mutual exclusion holds and the holder's writes succeed. An
+observer sees leaders in order, and only values that they proclaimed.
 """
 
 from __future__ import annotations
@@ -36,34 +36,34 @@ from .lock_eviction import play_eviction
 __all__ = ["play_contests"]
 
 _TTL: Final = 2
-_PATIENCE: Final = (0.1, 0.3, 4.0)  # seconds; who gives up leaves the line to those behind
-_LAST_SECONDS: Final = 9.0  # in which everybody must have had a turn when nothing is broken
+_PATIENCE: Final = (0.1, 0.3, 4.0)  # acquire timeouts in seconds; a waiter that gives up leaves the queue
+_LAST_SECONDS: Final = 9.0  # after healing, every client must acquire the lock within this time
 _STAY_MS: Final = 600
 _KINDS: Final = ("lock", "election", "lock", "semaphore", "lock", "election", "count")
-_SLOT_SECONDS: Final = 1.5  # so long all want the same
-_OBSERVERS: Final = 0.3  # so many of those who could stand for election look on
+_SLOT_SECONDS: Final = 1.5  # all clients contend for the same object for this long
+_OBSERVERS: Final = 0.3  # fraction of election iterations that only observe
 _EVICTIONS: Final = 0.25  # the fraction of iterations that begin with an eviction
 _COUNTERS: Final = 3
-#: Refusals of who has led.
+#: Errors that mean that leadership was lost.
 _LOST: Final = (
     rpc_errors.ELECTION_NOT_LEADER, rpc_errors.LEASE_NOT_FOUND, rpc_errors.MUTEX_SESSION_EXPIRED,
 )  # fmt: skip
 
 
 class _Room(msgspec.Struct):
-    """What is truly going on behind one name, as nobody in the cluster can see it."""
+    """The ground truth about one lock, shared between clients outside the cluster."""
 
-    size: int = 1  # so many may be inside
+    size: int = 1  # maximum number of holders
     inside: dict[int, int] = {}  # client -> token
     highest: int = 0
     writes: list[tuple[int, int]] = []  # revision, token
     counts: set[int] = set()
-    proclaimed: dict[int, set[str]] = {}  # token -> what that leader may have told
-    heard: dict[int, str] = {}  # token -> what it told last, if the cluster said so
+    proclaimed: dict[int, set[str]] = {}  # token -> values that this leader may have proclaimed
+    heard: dict[int, str] = {}  # token -> its last acknowledged proclamation
 
 
 async def play_contests(feature: FeatureClient) -> None:
-    """One turn at a lock or an office, or a look at who leads."""
+    """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election."""
     draw = feature.draw
     if feature.last or draw.random() < _EVICTIONS:
         await play_eviction(feature)
@@ -72,7 +72,7 @@ async def play_contests(feature: FeatureClient) -> None:
     kind = "lock" if feature.last else _KINDS[_slot(feature) % len(_KINDS)]
     if kind == "election" and draw.random() < _OBSERVERS:
         kind = "observe"
-    name = f"g/contests/{'election' if kind == 'observe' else kind}"
+    name = f"g/lock/{'election' if kind == 'observe' else kind}"
     room = feature.recorder.shared.setdefault(name, _Room(size=2 if kind == "semaphore" else 1))
     client = feature.setting.client(request_timeout=2.0, login=LOGIN)
     async with Client(client) as db:
@@ -90,13 +90,13 @@ async def play_contests(feature: FeatureClient) -> None:
                 waiting.deadline = float("inf")
                 await _be_inside(feature, db, name, held, room)
         if waiting.cancelled_caught:
-            feature.must(not feature.last, f"nobody was let into {name} for {_LAST_SECONDS:g} s")
-            raise Indeterminate("others were in")
+            feature.must(not feature.last, f"{name} could not be acquired within {_LAST_SECONDS:g} s")
+            raise Indeterminate("another client held the lock")
 
 
 def _slot(feature: FeatureClient) -> int:
-    """A number that is the same for everybody at the same time."""
-    first: int = feature.recorder.shared.setdefault("g/contests/first", feature.draw.randrange(len(_KINDS)))
+    """Return the current time slot, which is the same for all clients."""
+    first: int = feature.recorder.shared.setdefault("g/lock/first", feature.draw.randrange(len(_KINDS)))
     return first + int(feature.now / _SLOT_SECONDS)
 
 
@@ -114,7 +114,7 @@ def _enter(
 
 @asynccontextmanager
 async def _lock_by_service(client: RpcClient, name: str) -> AsyncIterator[LockHandle]:
-    """As ``etcdctl lock`` does it in other languages: the member waits in line for us."""
+    """Acquire the lock through the Lock service, which queues on the server on the client's behalf."""
     async with open_lease(client, _TTL) as lease:
         request = lockpb.LockRequest(name=name.encode(), lease=lease.id)
         read = lockpb.LockResponse.FromString
@@ -138,7 +138,7 @@ async def _lead_by_service(client: RpcClient, name: str, value: str) -> AsyncIte
 
 
 class _OfficeByService(LeaderHandle):
-    """Proclaims as ``etcdctl elect`` does it in other languages, and looks whether that is told."""
+    """A leader handle that proclaims through the Election service and verifies the published value."""
 
     def __init__(self, held: LockHandle, client: RpcClient, leader: electionpb.LeaderKey) -> None:
         super().__init__(held, client)
@@ -157,20 +157,25 @@ class _OfficeByService(LeaderHandle):
         question = electionpb.LeaderRequest(name=leader.name)
         found = await call("/v3electionpb.Election/Leader", question, electionpb.LeaderResponse.FromString)
         if found.kv.key == leader.key and found.kv.value != data:
-            raise Anomaly(f"a leader proclaims {data!r}, and {found.kv.value!r} is told")
+            raise Anomaly(f"the leader proclaimed {data!r}, but the service returned {found.kv.value!r}")
 
 
 async def _be_inside(feature: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
-    """Hold it for a while, and write as its holder."""
+    """Hold the lock for a while and make fenced writes."""
     number, token = feature.setting.number, held.revision
-    if not held.lease.remaining:  # we stood still, and are about to be thrown out
+    if not held.lease.remaining:  # this client was paused, and its lease is about to be lost
         return
     feature.tell("enter", key=name, value=token)
     if not feature.leaping:
         others = [other for other in room.inside if not feature.setting.stands_still(other)]
-        feature.must(len(others) < room.size, f"client {number} is let into {name} beside {others}")
+        feature.must(
+            len(others) < room.size,
+            f"mutual exclusion violated: client {number} acquired {name} while clients {others} held it",
+        )
         rising = token > room.highest or room.size > 1
-        feature.must(rising, f"the token {token} of {name} came after {room.highest}")
+        feature.must(
+            rising, f"fencing token {token} of {name} is not above the previous token {room.highest}"
+        )
     room.inside[number] = token
     room.highest = max(room.highest, token)
     try:
@@ -181,31 +186,32 @@ async def _be_inside(feature: FeatureClient, db: Client, name: str, held: LockHa
             room.heard[token] = value
         if room.size == 1:
             await _write(feature, db, name, held, room)
-        # In the end everybody comes at about the same time, and has to wait.
+        # In the final iteration, all clients arrive at about the same time and must wait.
         await feature.clock.sleep((_STAY_MS if feature.last else feature.draw.randrange(_STAY_MS)) / 1000)
         await _count(feature, db, name, held, room)
     except Conflict as error:
         lost = feature.leaping or not held.lease.remaining
-        feature.must(lost, f"client {number} is in {name}, and may not write: {error}")
+        feature.must(lost, f"client {number} holds {name}, but its fenced write was rejected: {error}")
     finally:
         del room.inside[number]
         feature.tell("leave", key=name, value=token)
 
 
 async def _write(feature: FeatureClient, db: Client, name: str, held: LockHandle, room: _Room) -> None:
-    """Writes by token come in the order of tokens."""
+    """Make a fenced write, and check that writes are ordered by token."""
     done = (await db.put(f"{name}.last", str(held.revision), held=held), held.revision)
     place = bisect(room.writes, done)
     before, after = room.writes[:place][-1:], room.writes[place:][:1]
     room.writes.insert(place, done)
     for earlier, later in (*((one, done) for one in before), *((done, one) for one in after)):
         feature.must(
-            earlier[1] <= later[1], f"{name}: token {earlier[1]} wrote before {later[1]}, which is older"
+            earlier[1] <= later[1],
+            f"{name}: a write with stale token {later[1]} succeeded after one with token {earlier[1]}",
         )
 
 
 async def _count_together(feature: FeatureClient, db: Client, name: str, room: _Room) -> None:
-    """Several count at once."""
+    """Increment the counter from several tasks concurrently."""
     wrong: list[Anomaly] = []
 
     async def count() -> None:
@@ -214,7 +220,7 @@ async def _count_together(feature: FeatureClient, db: Client, name: str, room: _
         except Anomaly as error:
             wrong.append(error)
         except TercetError:
-            pass  # whatever became of it, nobody else has that number
+            pass  # whatever the outcome, no other task can get the same number
 
     async with trio.open_nursery() as nursery:
         for _ in range(_COUNTERS):
@@ -224,52 +230,54 @@ async def _count_together(feature: FeatureClient, db: Client, name: str, room: _
 
 
 async def _count(feature: FeatureClient, db: Client, name: str, held: LockHandle | None, room: _Room) -> None:
-    """Count in a transaction: no number is had twice."""
+    """Increment the counter in a transaction. No number may be returned twice."""
 
     async def one_more(txn: Transaction) -> int:
         count = int(await txn.get(f"{name}.count") or "0") + 1
         txn.put(f"{name}.count", str(count))
-        feature.same("what a transaction reads after writing", await txn.get(f"{name}.count"), str(count))
+        feature.same("a transaction's read of its own write", await txn.get(f"{name}.count"), str(count))
         return count
 
     async def one_row_more(txn: Transaction) -> int:
-        """The same by a range that nobody else may have added to."""
+        """Count by adding a row to a range, which detects phantoms."""
         count = -1 - len(await txn.range(prefix=f"{name}.rows/"))
         txn.put(f"{name}.rows/{count}", "")
         return count
 
     count = await db.transaction(feature.draw.choice((one_more, one_row_more)), held=held)
-    feature.must(count not in room.counts, f"two holders of {name} have counted {count}")
+    feature.must(count not in room.counts, f"two holders of {name} got the same count {count}")
     room.counts.add(count)
 
 
 async def _observe(feature: FeatureClient, db: Client, name: str, room: _Room) -> None:
-    """Follow who leads for a while, by the library or by the service.
+    """Observe the election for a while, through the library or the service.
 
-    The service tells everything of a leader before it tells of the next one.
+    The service reports all values of one leader before it reports the next leader.
     """
     by_service = feature.draw.random() < 0.5
     leaders = _told_by_service(feature, name) if by_service else _told_by_library(db, name)
     last, told = 0, ""
     with feature.clock.timeout(feature.draw.randrange(1, 4)):
         async for token, value in leaders:
-            feature.must(token >= last, f"the leader of {token} was told of after that of {last}")
+            feature.must(
+                token >= last, f"the leader with token {token} was observed after the one with token {last}"
+            )
             if by_service and token > last:
-                feature.same(f"what the leader of {last} told last", told, room.heard.get(last, told))
+                feature.same(f"the last observed value of leader {last}", told, room.heard.get(last, told))
             last, told = token, value
-            known = room.proclaimed.get(token)  # None: it has not heard yet that it leads
+            known = room.proclaimed.get(token)  # None: it does not know yet that it was elected
             feature.must(known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}")
 
 
 async def _told_by_library(db: Client, name: str) -> AsyncIterator[tuple[int, str]]:
-    """Token and value of each leader."""
+    """Yield the token and value of each leader."""
     async for leader in db.election(name).leaders():
         if leader is not None:
             yield leader.create_revision, leader.value
 
 
 async def _told_by_service(feature: FeatureClient, name: str) -> AsyncIterator[tuple[int, str]]:
-    """As ``_told_by_library``."""
+    """Like ``_told_by_library``, but through the Election service."""
     call = (await feature.client.connection()).start(
         "/v3electionpb.Election/Observe", feature.client.metadata
     )

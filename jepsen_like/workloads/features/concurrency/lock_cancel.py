@@ -1,6 +1,6 @@
-"""Who gives up waiting leaves the line: the next one has its turn soon after the holder lets go.
+"""A canceled waiter leaves the wait queue: the next one acquires soon after the holder releases.
 
-Leases live longer here than anybody waits, so that no place becomes free by a lease's end.
+The leases here outlive every wait, so no lock key is removed by lease expiry.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _Turn: TypeAlias = Callable[[RpcClient, Client, str], AbstractAsyncContextManage
 
 _TTL: Final = 30
 _HOLD_SECONDS: Final = 0.5
-_PATIENCE: Final = (0.02, 0.1, 0.3)  # seconds, of the one who gives up
+_PATIENCE: Final = (0.02, 0.1, 0.3)  # timeouts in seconds of the waiter that gives up
 _SOON_SECONDS: Final = 3.0
 
 
 @asynccontextmanager
 async def _lock_by_service(client: RpcClient, db: Client, name: str) -> AsyncIterator[None]:
-    """With a lease that goes on whoever gives up."""
+    """Acquire through the Lock service, with a lease that survives a canceled wait."""
     lease = (await client.lease_grant(_TTL)).id
     request = lockpb.LockRequest(name=name.encode(), lease=lease)
     held = await client.call("/v3lockpb.Lock/Lock", request, lockpb.LockResponse.FromString, _TTL)
@@ -41,7 +41,7 @@ async def _lock_by_service(client: RpcClient, db: Client, name: str) -> AsyncIte
 
 @asynccontextmanager
 async def _lead_by_service(client: RpcClient, db: Client, name: str) -> AsyncIterator[None]:
-    """As ``_lock_by_service``."""
+    """Like ``_lock_by_service``, but through the Election service."""
     lease = (await client.lease_grant(_TTL)).id
     request = electionpb.CampaignRequest(name=name.encode(), lease=lease)
     read = electionpb.CampaignResponse.FromString
@@ -52,12 +52,12 @@ async def _lead_by_service(client: RpcClient, db: Client, name: str) -> AsyncIte
 
 @asynccontextmanager
 async def _offer_job(client: RpcClient, db: Client, name: str) -> AsyncIterator[None]:
-    """Whoever waits at a queue waits for a job."""
+    """Put a job on exit. For a queue's waiters, that corresponds to a release."""
     yield
     await db.queue(name).put("job")
 
 
-#: How the first one holds it, and how others wait for it.
+#: Pairs of how the first client holds the object and how the others wait for it.
 _LINES: Final[tuple[tuple[_Turn, _Turn], ...]] = (
     (_lock_by_service, _lock_by_service),
     (_lead_by_service, _lead_by_service),
@@ -68,13 +68,13 @@ _LINES: Final[tuple[tuple[_Turn, _Turn], ...]] = (
 
 
 async def play_giving_up(feature: FeatureClient) -> None:
-    """One holds it, another gives up waiting, and a third one behind him gets it. Only when all is healed."""
+    """One client holds, a second cancels its wait, and a third must acquire. Run only after healing."""
     hold, wait = feature.draw.choice(_LINES)
     name, clock = feature.name(), feature.clock
     held, let_go = trio.Event(), trio.Event()
 
     async def enter(turn: _Turn, patience: float, stay: float = 0.0) -> bool:
-        """Wait so long for a turn, and keep the connection a while longer; whether there was one."""
+        """Try to acquire within the timeout, then keep the connection for ``stay``. Return the success."""
         client = feature.setting.client(request_timeout=2.0, login=LOGIN)
         async with Client(client) as db:
             with clock.timeout(patience) as scope:
@@ -102,6 +102,6 @@ async def play_giving_up(feature: FeatureClient) -> None:
         await clock.sleep(feature.draw.uniform(0.0, _HOLD_SECONDS))
         inside = await enter(wait, _HOLD_SECONDS + _SOON_SECONDS * feature.patience)
         late = let_go.is_set() and not inside
-        feature.must(not late, f"who waits for {name} behind one who gave up is not let in")
+        feature.must(not late, f"a waiter for {name} was blocked by an earlier waiter that had canceled")
 
     await feature.together(first, second, third)

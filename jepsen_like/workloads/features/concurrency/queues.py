@@ -1,7 +1,7 @@
 """Queues, barriers and registries.
 
-Each job that was put is done; who begins together has come together; who is registered is found. Clocks that
-leap end leases at any time: then jobs come back, and who is registered may be missing.
+Every enqueued job is processed, a barrier releases the right number of parties, and a registered instance is
+listed. A clock jump can expire leases at any time; jobs may then be redelivered and instances may be missing.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ _LAST_SECONDS: Final = 6.0
 
 
 class _Shop(msgspec.Struct):
-    """What is truly going on."""
+    """The ground truth, shared between clients outside the cluster."""
 
-    asked: set[str] = set()  # jobs that somebody tried to put
-    put: set[str] = set()  # that are in the queue for sure, or were
+    asked: set[str] = set()  # jobs that a client tried to enqueue
+    put: set[str] = set()  # jobs whose put was acknowledged
     taken: set[str] = set()
     done: set[str] = set()
-    waiting: int = 0  # at the barrier, or behind it
-    rounds: dict[int, int] = {}  # revision -> how many have begun
+    waiting: int = 0  # clients at or past the barrier
+    rounds: dict[int, int] = {}  # revision -> number of parties released
 
 
 async def play_queues(feature: FeatureClient) -> None:
-    """Put a job, do one, or wait for others at a barrier."""
+    """Run one random queue, barrier or registry step."""
     shop: _Shop = feature.recorder.shared.setdefault("g/queues", _Shop())
     async with Client(feature.setting.client(request_timeout=2.0, login=LOGIN)) as db:
         if feature.last:
@@ -63,12 +63,14 @@ async def _put(feature: FeatureClient, db: Client, shop: _Shop) -> None:
 
 
 async def _work(feature: FeatureClient, db: Client, shop: _Shop) -> None:
-    """Take a job; nobody may have done it."""
+    """Take a job and check that it was enqueued and is not already done."""
     async with db.queue("g/queues/jobs").take(ttl=_TTL) as job:
         value = job.value
         feature.tell("take", key=value, value=job.revision)
-        feature.must(value in shop.asked, f"nobody has put the job {value!r}")
-        feature.must(feature.leaping or value not in shop.done, f"the job {value!r} was done, and came back")
+        feature.must(value in shop.asked, f"the job {value!r} was never enqueued")
+        feature.must(
+            feature.leaping or value not in shop.done, f"the job {value!r} was redelivered after it was done"
+        )
         shop.taken.add(value)
         await feature.clock.sleep(feature.draw.randrange(1, 100) / 1000)
     shop.done.add(value)
@@ -76,22 +78,25 @@ async def _work(feature: FeatureClient, db: Client, shop: _Shop) -> None:
 
 
 async def _meet(feature: FeatureClient, db: Client, shop: _Shop) -> None:
-    """Nobody begins before enough have come."""
+    """Wait at the barrier and check the number of parties that it releases."""
     with feature.clock.timeout(3) as scope:
         shop.waiting += 1
         try:
             async with db.barrier("g/queues/barrier", _PARTIES, ttl=_TTL) as revision:
                 feature.tell("begin", value=revision)
                 shop.rounds[revision] = shop.rounds.get(revision, 0) + 1
-                feature.must(shop.rounds[revision] <= _PARTIES, f"too many have begun round {revision}")
+                feature.must(
+                    shop.rounds[revision] <= _PARTIES,
+                    f"the barrier released too many parties in round {revision}",
+                )
         finally:
             shop.waiting -= 1
     if scope.cancelled_caught:
-        raise Indeterminate("nobody else came")
+        raise Indeterminate("no other party arrived")
 
 
 async def _keep_order(feature: FeatureClient, db: Client) -> None:
-    """In a queue of one's own jobs come in the order in which they were put."""
+    """Check that a private queue is FIFO."""
     queue = db.queue(feature.name())
     jobs = [str(number) for number in range(feature.draw.randint(2, 4))]
     for job in jobs:
@@ -103,34 +108,34 @@ async def _keep_order(feature: FeatureClient, db: Client) -> None:
                 taken.append(next_one.value)
     if not (scope.cancelled_caught or feature.leaping):
         feature.same("the order of jobs", taken, jobs)
-        feature.same("what is left of them", await queue.size(), 0)
+        feature.same("the final queue size", await queue.size(), 0)
 
 
 async def _register(feature: FeatureClient, db: Client) -> None:
-    """An instance is in the registry while its scope runs; it leaves at once when the cluster can be told."""
+    """Check that an instance is registered during its scope and, in a healthy cluster, removed on exit."""
     registry, me = db.registry("g/queues/registry"), feature.name()
     ended = False
-    with feature.clock.timeout(_TTL - 0.5):  # so long it cannot have been lost
+    with feature.clock.timeout(_TTL - 0.5):  # the lease cannot expire within this time
         async with registry.register(me, "here", ttl=_TTL):
             seen = (await registry.instances()).get(me)
-            feature.same("what is registered", seen, None if feature.leaping and seen is None else "here")
+            feature.same("the registered value", seen, None if feature.leaping and seen is None else "here")
         ended = True
     if ended and feature.last:
         found = await registry.instances()
-        feature.must(me not in found, f"{me!r} is registered, though it has left")
+        feature.must(me not in found, f"{me!r} is still registered after it left")
 
 
 async def _finish(feature: FeatureClient, db: Client, shop: _Shop) -> None:
-    """Do all that is left; whatever was put must have been taken by somebody."""
+    """Drain the queue, and check that every enqueued job was taken."""
     queue = db.queue("g/queues/jobs")
     await _register(feature, db)
     await _put(feature, db, shop)
     with feature.clock.timeout(_LAST_SECONDS * feature.patience) as scope:
-        put = set(shop.put)  # others may put more while the size is on its way
+        put = set(shop.put)  # other clients may enqueue while the size request is in flight
         while await queue.size():
             with feature.clock.timeout(_TTL):
                 await _work(feature, db, shop)
             put = set(shop.put)
-    feature.must(not scope.cancelled_caught, f"the queue was not done within {_LAST_SECONDS:g} s")
+    feature.must(not scope.cancelled_caught, f"the queue was not drained within {_LAST_SECONDS:g} s")
     lost = put - shop.taken
-    feature.must(not lost, f"these jobs were put, and nobody got them: {sorted(lost)}")
+    feature.must(not lost, f"these jobs were enqueued but never delivered: {sorted(lost)}")

@@ -1,8 +1,8 @@
-"""Users and roles of API 2: what they are told to be, and what they allow, also to who changes a password.
+"""v2 API users and roles: check their stored state and the access they allow, across password changes.
 
-One member is told of users and roles, and shows them; another one is asked for keys. Each answers by its own
-state, so it has to come as far as the first, and a connection that breaks ends the scene, because the member
-may have been started anew, and be behind. A while later all of it is there still.
+One member receives the user and role requests, and another receives the key requests. Each responds from its
+local state, so the second must first catch up. A broken connection ends the iteration, because the member may
+have restarted and be behind. The state is verified again later.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ T = TypeVar("T")
 _ROOT: Final = ("root", "root's")
 _STEPS: Final = (6, 20)
 _TRIES: Final = 8
-_CHANGED: Final = 0.2  # before so many, the password
+_CHANGED: Final = 0.2  # probability of a password change before an attempt
 _ROLES: Final = "rst"
 _CALL_SECONDS: Final = 2.0
 _OK, _MADE, _REFUSED, _UNKNOWN, _CONFLICT = 200, 201, 401, 404, 409
 _KINDS: Final = ("read", "write")
 
-#: Patterns of keys to read, and to write.
+#: Key patterns with read access, and with write access.
 _Rights = tuple[set[str], set[str]]
 
 
 async def play_access(feature: FeatureClient) -> None:
-    """One scene."""
+    """Run one iteration."""
     scene = _Scene(feature)
     async with scene.members():
         await scene.begin()
@@ -53,12 +53,12 @@ class _Scene:
         self.name = feature.name().replace("/", "-")
         self.directory = f"/g/{self.name}"
         self.roles: dict[str, _Rights] = {}
-        self.held: set[str] = set()  # by the user, whether there is such a role or not
-        self.passwords = ["wrong", "first"]  # of the user, the right one last
+        self.held: set[str] = set()  # the user's roles, including ones that do not exist
+        self.passwords = ["wrong", "first"]  # the user's passwords; the last one is current
 
     @asynccontextmanager
     async def members(self) -> AsyncIterator[None]:
-        """Be able to ask one member as root, and one as everybody."""
+        """Open a root client on one member, and a client for each identity on a possibly different one."""
         logins = (_ROOT, _ROOT, (self.name, self.passwords[-1]), (self.name, self.passwords[-2]), None)
         urls = self.feature.setting.endpoints
         one, other = (self.draw.choice(urls).removeprefix("http://").partition(":")[0] for _ in range(2))
@@ -71,25 +71,25 @@ class _Scene:
             yield
 
     async def finish(self) -> None:
-        """All is as it was left, and allows what it says."""
+        """Verify the users and roles, and the access that they allow."""
         async with self.members():
             await self.look()
             await self.try_all()
 
     async def _catch_up(self, root: V2Client) -> None:
-        """Have a member come as far as all others."""
+        """Make a member catch up by sending it a quorum read."""
         await self._ask("get", partial(root.ask, "GET", "/g", quorum="true"), "/g")
 
     async def _ask(self, f: str, call: Callable[[], Awaitable[T]], key: str) -> T:
         async def in_time() -> T:
             with self.feature.clock.timeout(_CALL_SECONDS):
                 return await call()
-            raise OutcomeUnknown("no answer in time")
+            raise OutcomeUnknown("request timed out")
 
         return await self.feature.ask(f, in_time, key=key)
 
     async def page(self, method: str, path: str, **fields: Any) -> tuple[int, Any]:
-        """A request about users or roles, as root."""
+        """Send a user or role request as root."""
         body = msgspec.json.encode(fields).decode() if fields else ""
         call = partial(self.root.page, method, f"/v2/auth/{path}", body)
         status, found = await self._ask(method.lower(), call, path)
@@ -98,13 +98,13 @@ class _Scene:
         return status, found
 
     async def expect(self, wanted: int, method: str, path: str, **fields: Any) -> Any:
-        """As ``page``, with a status that is known; what the answer says."""
+        """Like ``page``, but check the status and return the body."""
         status, found = await self.page(method, path, **fields)
         self.feature.same(f"the status of {method} {path} {fields}", status, wanted)
         return found
 
     async def begin(self) -> None:
-        """Make the user; root may be there already."""
+        """Create the user, and root if it does not exist yet."""
         await self.page("PUT", "users/root", user=_ROOT[0], password=_ROOT[1])
         await self.expect(_MADE, "PUT", f"users/{self.name}", user=self.name, password=self.passwords[-1])
 
@@ -114,11 +114,11 @@ class _Scene:
         return f"{self.name}-{self.draw.choice(_ROLES)}"
 
     def _pattern(self) -> str:
-        """One key, or all that begin so."""
+        """Return a pattern for one key or a prefix."""
         return f"{self.directory}/{self.draw.choice(('a', 'ab', 'b/c'))}{self.draw.choice(('', '*'))}"
 
     async def change_role(self) -> None:
-        """Make a role, give it more or less, or delete it."""
+        """Create a role, grant or revoke a permission, or delete the role."""
         name, pattern, kind = self._role(), self._pattern(), self.draw.randrange(2)
         path, rights = f"roles/{name}", self.roles.get(name)
         keys = {"kv": {_KINDS[kind]: [pattern]}}
@@ -137,7 +137,7 @@ class _Scene:
             rights[kind].add(pattern)
 
     async def change_user(self) -> None:
-        """Give the user a role, or take it."""
+        """Grant the user a role, or revoke it."""
         role, path = self._role(), f"users/{self.name}"
         if role in self.held:
             await self.expect(_CONFLICT, "PUT", path, user=self.name, grant=[role])
@@ -148,14 +148,14 @@ class _Scene:
         self.held ^= {role}
 
     async def change_password(self) -> None:
-        """The old one opens nothing any more, wherever it did."""
+        """Change the password. The old one must stop working on every member."""
         self.passwords.append(f"{len(self.passwords)}th")
         await self.expect(_OK, "PUT", f"users/{self.name}", user=self.name, password=self.passwords[-1])
         self.liar.login, self.user.login = ((self.name, one) for one in self.passwords[-2:])
         await self._catch_up(self.witness)
 
     async def look(self) -> None:
-        """All is told as it was made."""
+        """Verify the roles and the user against the model."""
         for name, rights in self.roles.items():
             self.feature.same(
                 f"role {name}", _rights_in(await self.expect(_OK, "GET", f"roles/{name}")), rights
@@ -166,10 +166,10 @@ class _Scene:
             told = {role["role"]: _rights_in(role) for role in found.get("roles") or ()}
             self.feature.same("the user's roles", told, {name: self.roles[name] for name in self.held})
 
-    # -- what they allow --------------------------------------------------------------------------
+    # -- access checks ----------------------------------------------------------------------------
 
     async def try_all(self) -> None:
-        """With requests being checked, each may what roles say, and who has no name may everything."""
+        """Enable auth and check that the user's access matches its roles and that guests have full access."""
         await self.page("PUT", "enable")
         await self._catch_up(self.witness)
         tried: list[tuple[str, bool, bool]] = []
@@ -192,9 +192,9 @@ class _Scene:
                 )
         _, switch = await self.page("GET", "enable")
         if switch != {"enabled": True}:
-            raise Indeterminate("requests were not checked")
+            raise Indeterminate("authentication was not enabled")
         for what, found, wanted in tried:
-            self.feature.same(f"whether somebody may {what}", found, wanted)
+            self.feature.same(f"whether a client may {what}", found, wanted)
         await self.expect(_OK, "DELETE", "enable")
         await self.expect(_OK, "DELETE", f"users/{self.name}")
 

@@ -1,4 +1,4 @@
-"""Asking members of API 2 for keys, each time another one."""
+"""Send v2 API key requests to random members."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ CALL_SECONDS: Final = 2.0
 
 
 class AnyMember:
-    """What scenes of API 2 ask with."""
+    """Base class for v2 API workloads, with a client for each member."""
 
     def __init__(self, feature: FeatureClient) -> None:
         self.feature, self.draw = feature, feature.draw
-        self.clients: list[V2Client] = []  # of each member
+        self.clients: list[V2Client] = []  # one per member
 
     @asynccontextmanager
     async def members(self) -> AsyncIterator[None]:
-        """Be able to ask every member."""
+        """Open a client for every member."""
         async with AsyncExitStack() as stack:
             self.clients = [
                 await stack.enter_async_context(self._client(url)) for url in self.feature.setting.endpoints
@@ -37,7 +37,7 @@ class AnyMember:
 
     @asynccontextmanager
     async def waiting(self, path: str, **fields: str | int) -> AsyncIterator[V2Client]:
-        """Wait for changes at any member, through a connection on which nothing else is asked."""
+        """Start a watch on a random member, over a dedicated connection."""
         async with self._client(self.draw.choice(self.feature.setting.endpoints)) as client:
             begin = partial(client.begin, "GET", path, wait="true", **fields)
             await self.feature.ask("wait", partial(self.within, begin), key=path)
@@ -47,13 +47,13 @@ class AnyMember:
         return V2Client(self.feature.setting.world, url.removeprefix("http://").partition(":")[0])
 
     async def within(self, call: Callable[[], Awaitable[T]]) -> T:
-        """What comes of a call in time."""
+        """Return the result of a call, or raise ``OutcomeUnknown`` on timeout."""
         with self.feature.clock.timeout(CALL_SECONDS):
             return await call()
-        raise OutcomeUnknown("no answer in time")
+        raise OutcomeUnknown("request timed out")
 
     async def ask(self, method: str, path: str, **fields: str | int) -> V2Reply:
-        """One request, at any member."""
+        """Send one request to a random member."""
         client = self.draw.choice(self.clients)
 
         async def call() -> V2Reply:

@@ -1,7 +1,7 @@
-"""API 2: a directory of one's own, with all that can be done to files and directories in it.
+"""v2 API keys: every operation on files and directories, in a private directory.
 
-Each answer is compared whole with a plain tree; afterwards a watch from the first index on must tell the
-same changes again, one by one, as they were answered.
+Each response is compared in full with a model of the tree. Afterward, a watch from the first index must
+replay the same changes in order, exactly as their responses reported them.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from .client import CALL_SECONDS, AnyMember
 __all__ = ["play_tree"]
 
 _STEPS: Final = (8, 30)
-_USERS: Final = 0.25  # so many scenes are about who may what
-_LAST_SECONDS: Final = 4.0  # a second to live, an election, and the leader's next look
+_AUTH_FRACTION: Final = 0.25  # fraction of iterations that test auth
+_LAST_SECONDS: Final = 4.0  # a TTL of 1 s, an election, and the leader's next expiry check
 _NOT_FOUND, _COMPARE_FAILED, _NOT_FILE, _NOT_DIR, _EXISTS, _NOT_EMPTY = 100, 101, 102, 104, 105, 108
-_GONE: Final = 401  # the events that a watch asks for
+_GONE: Final = 401  # the index that a watch requested is no longer in the event history
 
 
 class _Node(msgspec.Struct, frozen=True):
-    """``value`` None: a directory."""
+    """A file, or a directory if ``value`` is None."""
 
     value: str | None
     created: int
@@ -36,8 +36,8 @@ class _Node(msgspec.Struct, frozen=True):
 
 
 async def play_tree(feature: FeatureClient) -> None:
-    """One scene."""
-    if not feature.last and feature.draw.random() < _USERS:
+    """Run one iteration."""
+    if not feature.last and feature.draw.random() < _AUTH_FRACTION:
         await play_access(feature)
         return
     tree = _Tree(feature)
@@ -52,18 +52,18 @@ async def play_tree(feature: FeatureClient) -> None:
 
 
 class _Tree(AnyMember):
-    """The model, and the calls that change both."""
+    """The model of the tree, and the calls that change both it and the cluster."""
 
     def __init__(self, feature: FeatureClient) -> None:
         super().__init__(feature)
         self.root = "/" + feature.name()
         self.nodes: dict[str, _Node] = {}
-        self.told: list[dict[str, Any]] = []  # what changed, as it was answered
+        self.told: list[dict[str, Any]] = []  # the response of each change
         self.index = 0
         self.serial = 0
 
     async def finish(self) -> None:
-        """All is as it was left, and a watch tells of it; then it is deleted."""
+        """Verify the tree and its watch events, then delete it."""
         async with self.members():
             await self.look()
             await self.watch_again()
@@ -75,7 +75,7 @@ class _Tree(AnyMember):
         return sorted(one for one in self.nodes if one.rpartition("/")[0] == path)
 
     def shown(self, path: str, *, inside: int = 0) -> dict[str, Any]:
-        """A node as answers show it, with so many levels of what is in it."""
+        """Return a node as responses show it, with ``inside`` levels of children."""
         node = self.nodes[path]
         found: dict[str, Any] = {"key": path}
         if node.value is None:
@@ -88,7 +88,7 @@ class _Tree(AnyMember):
         return found | {"modifiedIndex": node.modified, "createdIndex": node.created}
 
     def trouble(self, path: str) -> int:
-        """Why nothing can be made or found there: a missing part, or a file on the way; 0: it can."""
+        """Return the error code if an ancestor of the path is a file, otherwise 0."""
         while path != self.root:
             path = path.rpartition("/")[0]
             if path in self.nodes and self.nodes[path].value is not None:
@@ -96,10 +96,10 @@ class _Tree(AnyMember):
         return 0
 
     def refuse(self, reply: V2Reply, code: int, what: str) -> None:
-        self.feature.same(f"the refusal of {what}", reply.body.get("errorCode"), code)
+        self.feature.same(f"the error code of {what}", reply.body.get("errorCode"), code)
 
     def learn(self, reply: V2Reply, action: str, path: str, before: dict[str, Any] | None) -> None:
-        """A change was answered: it is the newest, and tells of the node as it is and was."""
+        """Check that a change has the highest index so far and reports the node's new and previous state."""
         self.feature.must(reply.index > self.index, f"index {reply.index} came after {self.index}")
         self.index = reply.index
         wanted: dict[str, Any] = {"action": action, "node": self.shown(path)}
@@ -111,7 +111,7 @@ class _Tree(AnyMember):
     # -- steps ------------------------------------------------------------------------------------
 
     async def step(self) -> None:
-        """One request of some kind, on a path that is there or not."""
+        """Send one random request for a path that may or may not exist."""
         names = [self.draw.choice("abc") for _ in range(self.draw.choice((1, 1, 2)))]
         if self.draw.random() < 0.1:
             names[-1] = f"_{names[-1]}"
@@ -140,7 +140,7 @@ class _Tree(AnyMember):
         return str(self.serial)
 
     async def put(self, inner: str, value: str | None) -> None:
-        """Set a file or make a directory, whatever was there, or only if there was something, or nothing."""
+        """Set a file or create a directory, with or without a ``prevExist`` condition."""
         path = self.root + inner
         exist = self.draw.choice(("", "", "true", "false")) if inner else "false"
         fields: dict[str, str | int] = {"dir": "true"} if value is None else {"value": value}
@@ -160,22 +160,22 @@ class _Tree(AnyMember):
             return self.refuse(reply, _NOT_FILE, what)
         self._make_way(path, reply.index)
         created = reply.index
-        if exist == "true" and node is not None:  # what it is stays, whatever ``dir`` says
+        if exist == "true" and node is not None:  # an update keeps the node's type, regardless of ``dir``
             value, created = None if node.value is None else value or "", node.created
         self.nodes[path] = _Node(value, created, reply.index)
         action = {"": "set", "true": "update", "false": "create"}[exist]
         self.feature.same(f"the status of {what}", reply.status, 200 if before else 201)
         self.learn(reply, action, path, before)
-        if node is not None and node.value is None:  # etcd tells of a new index, and keeps the old one
+        if node is not None and node.value is None:  # etcd reports a new index but stores the old one
             self.nodes[path] = node
 
     def _make_way(self, path: str, index: int) -> None:
-        """Directories on the way are made with what is put below them."""
+        """Model the implicit creation of parent directories."""
         while (path := path.rpartition("/")[0]) not in self.nodes and path.startswith(self.root):
             self.nodes[path] = _Node(None, index, index)
 
     async def compare_and_swap(self, inner: str) -> None:
-        """Set or delete a file if it has this value, or index."""
+        """Set or delete a file, conditional on its value or index."""
         path = self.root + inner
         node = self.nodes.get(path)
         right = self.draw.random() < 0.7
@@ -184,7 +184,7 @@ class _Tree(AnyMember):
         if by_index:
             fields = {"prevIndex": node.modified if node and right else 1}
         else:
-            right = right and node is not None and bool(node.value)  # an empty one is no condition
+            right = right and node is not None and bool(node.value)  # an empty prevValue is not a condition
             fields = {"prevValue": node.value if right and node and node.value else "never"}
         new = self._value()
         reply = await self.ask(
@@ -219,7 +219,7 @@ class _Tree(AnyMember):
         self.told.append(reply.body)
 
     async def remove(self, inner: str, fields: dict[str, str]) -> None:
-        """Delete a file, an empty directory, or one with all that is in it."""
+        """Delete a file, an empty directory, or a directory recursively."""
         path = self.root + inner
         if not inner and "recursive" not in fields:
             return
@@ -234,7 +234,7 @@ class _Tree(AnyMember):
         self._gone(reply, "delete", path, self.shown(path))
 
     async def post(self, inner: str) -> None:
-        """Add a file to a directory; the index names it."""
+        """Add an in-order key to a directory. Its name is its index."""
         path, value = self.root + inner, self._value()
         reply = await self.ask("POST", path, value=value)
         node = self.nodes.get(path)
@@ -245,24 +245,24 @@ class _Tree(AnyMember):
         self.nodes[name] = _Node(value, reply.index, reply.index)
         self.learn(reply, "create", name, None)
 
-    # -- looking ----------------------------------------------------------------------------------
+    # -- verification -----------------------------------------------------------------------------
 
     async def look(self) -> None:
-        """Everything, in order."""
+        """Verify the whole tree with a sorted recursive read."""
         if self.root not in self.nodes:
-            raise Indeterminate("the scene has deleted its directory")
+            raise Indeterminate("the iteration has deleted its directory")
         reply = await self.ask("GET", self.root, recursive="true", sorted="true", quorum="true")
         self.feature.same(
             "everything", reply.body, {"action": "get", "node": self.shown(self.root, inside=99)}
         )
 
     async def lose_directory(self) -> None:
-        """Who waits for a key is told when the directory goes that it is in: deleted, or at its end."""
+        """Check that a watch on a key fires when its parent directory is deleted or expires."""
         inner = f"/d{self._value()}"
         path = self.root + inner
         await self.put(f"{inner}/key", self._value())
         if path not in self.nodes:
-            return  # the root itself is gone, and cannot be made so
+            return  # the root was deleted and could not be re-created this way
         ends = self.draw.random() < 0.5
         async with self.waiting(f"{path}/key", waitIndex=self.index + 1) as waiting:
             if ends:
@@ -273,27 +273,27 @@ class _Tree(AnyMember):
                 await self.remove(inner, {"recursive": "true"})
             told = await self.feature.ask("told", partial(self._hear, waiting), key=path)
         if told is None:
-            raise Indeterminate("the member got a snapshot, and sent away who waited")
+            raise Indeterminate("the member installed a snapshot and closed its watches")
         if ends:
             self._ended(path, told.body)
         else:
-            self.feature.same("what who waits below is told", told.body, self.told[-1])
+            self.feature.same("the event of a watch below the directory", told.body, self.told[-1])
 
     async def _hear(self, waiting: V2Client) -> V2Reply | None:
-        """The next event; when nothing is broken there must be one."""
+        """Return the next event. After healing, one must arrive."""
         told: list[V2Reply | None] = []
         with self.feature.clock.timeout(_LAST_SECONDS if self.feature.last else CALL_SECONDS):
             told.append(await waiting.next())
         if not told:
-            self.feature.must(not self.feature.last, "who waits was not told that the directory is gone")
-            raise OutcomeUnknown("no event in time")
+            self.feature.must(not self.feature.last, "a watch missed the removal of its parent directory")
+            raise OutcomeUnknown("timed out waiting for an event")
         return told[0]
 
     def _ended(self, path: str, change: dict[str, Any]) -> None:
-        """A directory's time was over."""
+        """Check the expiry event of a directory and update the model."""
         node = change["node"]
         self.feature.same(
-            "what ends", (change["action"], node["key"], node.get("dir")), ("expire", path, True)
+            "the expiry event", (change["action"], node["key"], node.get("dir")), ("expire", path, True)
         )
         self.feature.must(_index(change) > _index(self.told[-1]), f"{change} came after {self.told[-1]}")
         self.index = _index(change)
@@ -302,7 +302,7 @@ class _Tree(AnyMember):
             del self.nodes[one]
 
     async def wait_for(self, inner: str) -> None:
-        """Who waits at one member is told of what is asked of another, or of the same."""
+        """Check that a watch on one member sees a change made through any member."""
         known = len(self.told)
         async with self.waiting(self.root, recursive="true") as waiting:
             await self.put(inner, self._value())
@@ -310,12 +310,12 @@ class _Tree(AnyMember):
                 return
             told = await self.feature.ask("told", partial(self.within, waiting.next), key=self.root)
         if told is None:
-            raise Indeterminate("the member got a snapshot, and sent away who waited")
+            raise Indeterminate("the member installed a snapshot and closed its watches")
         news = (one for one in self.told if _is_told(one) and _index(one) > told.index)
-        self.feature.same("what who waits is told", told.body, next(news, None))  # a member may be behind
+        self.feature.same("the watch event", told.body, next(news, None))  # a member may be behind
 
     async def watch_again(self) -> None:
-        """Each change that is not hidden is told once, in order, from the first that is still known."""
+        """Check that each visible change is replayed once and in order, from the oldest retained one."""
         after = 0
         for change in self.told:
             if not _is_told(change):
@@ -323,7 +323,7 @@ class _Tree(AnyMember):
             index = _index(change)
             reply = await self.ask("GET", self.root, wait="true", recursive="true", waitIndex=after or index)
             if reply.body.get("errorCode") == _GONE:
-                after = 0  # the next one may be there
+                after = 0  # the next one may still be retained
                 continue
             self.feature.same(f"the change after index {after}", reply.body, change)
             after = index + 1
@@ -334,7 +334,7 @@ def _visible(path: str) -> bool:
 
 
 def _is_told(change: dict[str, Any]) -> bool:
-    """Whether who waits for everything is told: it happened to nothing hidden, nor below it."""
+    """Return whether a recursive watch sees the change: neither its node nor an ancestor is hidden."""
     return "/_" not in change["node"]["key"]
 
 

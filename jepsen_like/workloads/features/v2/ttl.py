@@ -1,8 +1,8 @@
-"""Keys of API 2 that end: each lives for as long as it was last told to, whoever leads by then.
+"""v2 API TTLs: each key lives as long as its most recent TTL says, across leader changes.
 
-Their owner renews them, gives them another time or none, as one does who holds something. Meanwhile members
-fall, lag, and get a snapshot instead of what was renewed. Nothing ends early, and when all is healed nothing
-stays for longer than an election on top of its time.
+The owner refreshes its keys, changes their TTLs or removes them, as a lock holder would. Meanwhile members
+crash, lag, and receive a snapshot instead of the refreshes. No key may expire early. After healing, none may
+outlive its TTL plus an election.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ _KEYS: Final = 5
 _TTLS: Final = (1, 2, 4, 6)
 _CHANGES: Final = (6, 12)
 _PAUSE_SECONDS: Final = 0.5
-_BOUND_SECONDS: Final = 3.0  # an election and its detection
-_PATIENCE_SECONDS: Final = 9.0  # in the end
+_BOUND_SECONDS: Final = 3.0  # failure detection plus an election
+_PATIENCE_SECONDS: Final = 9.0  # maximum final wait
 _NOT_FOUND: Final = 100
 
 
 class _Life(msgspec.Struct):
-    """True seconds: it is there until ``early``, and not after ``late``.
+    """Bounds on a key's expiry in true seconds: it exists until ``early`` and not after ``late``.
 
-    The others are what calls without an answer would make of them, which may still be carried out.
+    The ``*_in_doubt`` fields are the bounds from indeterminate calls, which may still take effect.
     """
 
     is_dir: bool
@@ -39,18 +39,18 @@ class _Life(msgspec.Struct):
     late_in_doubt: float = 0.0
 
     def doubt(self, early: float, late: float) -> None:
-        """It may live so long from now on, or not."""
+        """Widen the bounds for an indeterminate TTL change."""
         self.early_in_doubt = min(self.early_in_doubt, early)
         self.late_in_doubt = max(self.late_in_doubt, late)
         self.lasts(self.early, self.late)
 
     def lasts(self, early: float, late: float) -> None:
-        """It was told to live so long."""
+        """Set the bounds for an acknowledged TTL change."""
         self.early, self.late = min(early, self.early_in_doubt), max(late, self.late_in_doubt)
 
 
 async def play_ttls(feature: FeatureClient) -> None:
-    """One scene; the last one is the end of what there is."""
+    """Run one iteration. The final one does nothing if earlier ones have checked something."""
     if feature.last and feature.judged:
         return
     keys = _Keys(feature)
@@ -70,13 +70,13 @@ class _Keys(AnyMember):
         self.lives: dict[str, _Life] = {}
 
     async def make(self, number: int) -> None:
-        """A file or a directory with a time to live."""
+        """Create a file or a directory with a TTL."""
         path, is_dir = f"{self.root}/{number}", self.draw.random() < 0.3
         self.lives[path] = _Life(is_dir)
         await self._tell(path, self.draw.choice(_TTLS), {"dir": "true"} if is_dir else {"value": "made"})
 
     async def change(self) -> None:
-        """Give one another time, or none, in one of the ways that there are."""
+        """Change or remove a key's TTL with a refresh or an update."""
         path = self.draw.choice(list(self.lives))
         ttl = self.draw.choice((*_TTLS, *_TTLS, 0))
         how = {"refresh": "true"} if ttl and self.draw.random() < 0.6 else {"value": "again"}
@@ -84,27 +84,27 @@ class _Keys(AnyMember):
         await self._tell(path, ttl, {**how, "prevExist": "true"})
 
     async def _tell(self, path: str, ttl: int, fields: dict[str, str]) -> None:
-        """Say how long a key is to live; 0: for good."""
+        """Set a key's TTL. 0 makes the key permanent."""
         asked, life = self.feature.now, self.lives[path]
         early = asked + ttl * (1 - self.feature.fast_clocks) if ttl else inf
         late = self.feature.now + ttl + _BOUND_SECONDS if ttl else inf
         try:
             reply = await self.ask("PUT", path, **fields, **({"ttl": ttl} if ttl else {}))
-        except Indeterminate:  # it may be done, or may yet be
+        except Indeterminate:  # it may have taken effect, or may do so later
             life.doubt(early, late + CALL_SECONDS)
             return
         if reply.body.get("errorCode") == _NOT_FOUND:
             self._may_be_gone(path)
             return
-        self.feature.must(reply.status < 300, f"PUT {path} {fields} was refused: {reply.body}")
+        self.feature.must(reply.status < 300, f"PUT {path} {fields} was rejected: {reply.body}")
         life.lasts(early, late + self.feature.now - asked)
 
     def _may_be_gone(self, path: str) -> None:
         left = self.lives[path].early - self.feature.now
-        self.feature.must(self.feature.leaping or left <= 0, f"{path} is gone {left:.3f} s before its time")
+        self.feature.must(self.feature.leaping or left <= 0, f"{path} expired {left:.3f} s before its TTL")
 
     async def finish(self) -> None:
-        """Nothing has ended early; in the end, wait until all should have ended."""
+        """Check that no key expired early. In the final iteration, also wait for all keys to expire."""
         if self.feature.last:
             ends = [life.late for life in self.lives.values() if life.late < inf]
             left = max([_BOUND_SECONDS, *(end - self.feature.now for end in ends)])
@@ -118,4 +118,4 @@ class _Keys(AnyMember):
             if path not in there:
                 self._may_be_gone(path)
             elif self.feature.last and not self.feature.leaping:
-                self.feature.must(late <= 0, f"{path} is there still, {late:.3f} s too long")
+                self.feature.must(late <= 0, f"{path} still exists {late:.3f} s after it should have expired")

@@ -15,7 +15,7 @@ ROLELESS = "etcdserver: root user does not have root role"
 
 
 def enable(context: Context) -> None:
-    """``auth enable``; gives the root user its role when it has none."""
+    """Run ``auth enable``, granting the root role to the root user if it is missing."""
     context.need(not context.arguments, "auth enable command does not accept any arguments")
     with BlockingClient(context.settings()) as caller:
         while True:

@@ -1,4 +1,4 @@
-"""What the commands about users and roles share: their arguments, and calls by the method's name."""
+"""Helpers shared by the user and role commands."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["ask_auth", "only_name", "show_named"]
 
 
 def ask_auth(context: Context, method: str, **fields: Any) -> Any:
-    """Make a call of the Auth service, whose messages are named after it, with these fields."""
+    """Call a method of the Auth service with a request built from ``fields``."""
     request = getattr(rpc, f"Auth{method}Request")(**fields)
     answer = getattr(rpc, f"Auth{method}Response")
     path = f"/etcdserverpb.Auth/{method}"
@@ -21,11 +21,11 @@ def ask_auth(context: Context, method: str, **fields: Any) -> Any:
 
 
 def only_name(context: Context, command: str, wanted: str) -> str:
-    """The only argument of a command, which is a name."""
+    """Return the command's single name argument."""
     context.need(len(context.arguments) == 1, f"{command} command requires {wanted} name as its argument")
     return context.arguments[0]
 
 
 def show_named(context: Context, kind: str, method: str, field: str, name: str) -> None:
-    """Make a call about one name and show its answer."""
+    """Call a method with one name and print the response."""
     context.show(kind, ask_auth(context, method, **{field: name}), name)

@@ -1,4 +1,4 @@
-"""``call``: to the state machines that users have written. There is no such command in etcdctl."""
+"""``call``: invoke user state machines. This command is a Tercet extension."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["call"]
 
 
 def call(context: Context) -> None:
-    """``call MACHINE.METHOD [ARGUMENT ...]``; without arguments, what can be called."""
+    """Run ``call MACHINE.METHOD [ARGUMENT ...]``, or list the methods if there are no arguments."""
     settings = context.settings()
     if not context.arguments:
         path = "/tercetpb.Machines/List"
@@ -33,7 +33,7 @@ def call(context: Context) -> None:
 
 
 def _argument(word: str) -> Any:
-    """JSON where it is some, else text."""
+    """Parse an argument as JSON, falling back to plain text."""
     try:
         return json.loads(word)
     except ValueError:
@@ -42,10 +42,10 @@ def _argument(word: str) -> Any:
 
 def _listing(found: rpc.ListMachinesResponse) -> str:
     if not found.machines:
-        return "no machines: members have some that are started with --machine FILE.py:CLASS\n"
+        return "no state machines: start the members with --machine FILE.py:CLASS\n"
     lines = []
     for machine in found.machines:
-        state = f"version {machine.in_force} in force" if machine.in_force else "not in force yet"
+        state = f"version {machine.in_force} active" if machine.in_force else "not active yet"
         if machine.in_force < machine.version:
             missing = ", ".join(f"{member:x}" for member in machine.lacking)
             why = machine.problem or f"not yet on {missing or 'every member'}"

@@ -1,4 +1,4 @@
-"""``check perf`` and ``check datascale``: put a load on a cluster and judge what it does with it."""
+"""``check perf`` and ``check datascale``: load tests with a pass or fail result."""
 
 from __future__ import annotations
 
@@ -35,27 +35,27 @@ __all__ = ["datascale", "perf"]
 
 KV: Final = "/etcdserverpb.KV/"
 PERF_SECONDS: Final = 60
-#: Where ``check perf`` leaves its latencies: the beginning of the files' names.
+#: Names the path prefix for the latency files of ``check perf``.
 LATENCIES_VARIABLE: Final = "TERCETCTL_LATENCIES"
 VALUE_BYTES: Final = 1024
-#: Of a key and its value in ``datascale``, in equal parts.
+#: Size of a ``datascale`` key and value together, split equally.
 PAIR_BYTES: Final = 1024
 RESIDENT: Final = "process_resident_memory_bytes"
-#: What is big may take long.
+#: Timeout for cleanup requests, which can be slow on large data sets.
 CLEAN_SECONDS: Final = 600.0
 KEY_BYTES: Final = 256
 TICK_SECONDS: Final = 0.01
 SHOW_SECONDS: Final = 0.2
 SLOWEST_SECONDS: Final = 0.5
 DEVIATION_SECONDS: Final = 0.1
-#: Spellings of each load, writes a second and clients.
+#: Load names -> (writes per second, clients).
 _PERF: Final = {
     ("s", "small"): (150, 50),
     ("m", "medium"): (1000, 200),
     ("l", "large"): (8000, 500),
     ("xl", "xLarge"): (15000, 1000),
 }
-#: ... keys and clients.
+#: Load names -> (keys, clients).
 _SCALE: Final = {
     ("s", "small"): (10_000, 50),
     ("m", "medium"): (100_000, 200),
@@ -74,7 +74,7 @@ def _load(context: Context, loads: dict[tuple[str, str], tuple[int, int]]) -> tu
 
 @dataclass(slots=True)
 class _Report:
-    """What the writes took, in seconds, and what went wrong."""
+    """The latencies and errors of the writes."""
 
     took: Latencies = field(default_factory=Latencies)
     errors: Counter[str] = field(default_factory=Counter)
@@ -82,7 +82,7 @@ class _Report:
 
     @property
     def rate(self) -> float:
-        """Writes a second."""
+        """Writes per second."""
         return len(self.took) / self.seconds if self.seconds else 0.0
 
 
@@ -119,7 +119,7 @@ async def _keep_showing(bar: ProgressBar, done: Callable[[], int]) -> None:
 
 
 async def _clean_up(context: Context, settings: Settings, client: RpcClient, prefix: bytes) -> None:
-    """Delete what was written, and compact and defragment if asked to."""
+    """Delete the written keys, then compact and defragment if requested."""
     request = rpc.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
     answer = await ask(client, KV + "DeleteRange", request, rpc.DeleteRangeResponse, timeout=CLEAN_SECONDS)
     if context.yes("auto-compact"):
@@ -138,7 +138,7 @@ async def _clean_up(context: Context, settings: Settings, client: RpcClient, pre
 
 
 def perf(context: Context) -> None:
-    """``check perf``: writes at a given rate for a minute; the exit status tells whether it went well."""
+    """Run ``check perf``: write at a fixed rate for 60 s. The exit status reports the result."""
     rate, clients = _load(context, _PERF)
     started = time.time()
     report = context.run(_perf, context, context.settings(), rate, clients)
@@ -224,7 +224,7 @@ async def _in_workers(
     clients: list[RpcClient],
     feed: Callable[[], Awaitable[None]],
 ) -> None:
-    """Feed the workers, one for each client, until they have done everything."""
+    """Run one worker per client alongside ``feed`` until all work is done."""
     async with trio.open_nursery() as nursery:
         for client in clients:
             nursery.start_soon(work, client)
@@ -232,7 +232,7 @@ async def _in_workers(
 
 
 async def _release(permits: trio.MemorySendChannel[None], rate: int, started: float) -> None:
-    """Allow so many writes a second; what the cluster cannot take waits."""
+    """Issue ``rate`` write permits per second, with backpressure if the cluster is slower."""
     released = 0
     async with permits:
         with trio.move_on_after(PERF_SECONDS):
@@ -245,7 +245,7 @@ async def _release(permits: trio.MemorySendChannel[None], rate: int, started: fl
 
 
 def datascale(context: Context) -> None:
-    """``check datascale``: writes many keys, and tells by how much the member's memory has grown."""
+    """Run ``check datascale``: write many keys and report the member's memory growth."""
     keys, clients = _load(context, _SCALE)
     report = _Report()
     grown = context.run(_datascale, context, context.settings(), keys, clients, report)
@@ -258,7 +258,7 @@ def datascale(context: Context) -> None:
 
 
 async def _datascale(context: Context, settings: Settings, keys: int, count: int, report: _Report) -> float:
-    """Write, and clean up; by how many bytes the member has grown in between."""
+    """Write the keys, clean up, and return the member's memory growth in bytes."""
     prefix = context.text("prefix").encode()
     value = secrets.token_bytes(PAIR_BYTES // 2)
     async with AsyncExitStack() as stack:
@@ -290,7 +290,7 @@ async def _datascale(context: Context, settings: Settings, keys: int, count: int
 
 
 def _memory(settings: Settings, when: str) -> float:
-    """Resident bytes of the first endpoint's member, as its metrics tell; ends the command without them."""
+    """Return the first endpoint's resident memory from its metrics. Raises ``Failure`` if unavailable."""
     try:
         return _resident(settings, settings.endpoints[0].strip())
     except (OSError, ValueError) as error:

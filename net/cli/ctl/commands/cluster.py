@@ -25,7 +25,7 @@ def alarm_list(context: Context) -> None:
 
 
 def alarm_disarm(context: Context) -> None:
-    """``alarm disarm``: all of them, one by one."""
+    """Run ``alarm disarm``, which disarms all alarms one by one."""
     context.need(not context.arguments, "alarm disarm command accepts no arguments")
     context.show("alarm", _disarm(context.settings()))
 
@@ -44,7 +44,7 @@ def _disarm(settings: Settings) -> rpc.AlarmResponse:
 
 
 def move_leader(context: Context) -> None:
-    """``move-leader``: asks the leader, which must be among the endpoints."""
+    """Run ``move-leader``. The leader must be among the endpoints."""
     context.need(len(context.arguments) == 1, "move-leader command needs 1 argument")
     try:
         target = parse_uint(context.arguments[0], 16)

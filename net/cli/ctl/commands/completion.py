@@ -1,7 +1,7 @@
-"""``completion``: scripts for bash, zsh, fish and PowerShell, which ask ``__complete`` what may come next.
+"""``completion``: shell completion scripts for bash, zsh, fish and PowerShell.
 
-A script is the same few lines for every program: it hands over the words typed so far and offers the answers,
-one a line, each with its description behind a tab.
+Each script passes the arguments typed so far to ``__complete``, which prints one candidate per line, followed
+by a tab and its description.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def powershell(context: Context) -> None:
 
 
 def complete(context: Context) -> None:
-    """``__complete``: the last word is the one being typed, maybe empty; prints what it may become."""
+    """Run ``__complete``: print the completions of the last argument, which may be empty."""
     words = context.arguments or [""]
     typed = words[-1]
     try:

@@ -1,4 +1,4 @@
-"""``endpoint health``, ``status`` and ``hashkv``, and ``defrag``: one question to each endpoint."""
+"""``endpoint health``, ``status`` and ``hashkv``, and ``defrag``: one request per endpoint."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FORBIDDEN = "etcdserver: permission denied"
 
 
 class Health(NamedTuple):
-    """How an endpoint answered; ``took`` as text, empty without an answer; ``error`` empty when healthy."""
+    """An endpoint's health. ``took`` is empty if no request was sent; ``error`` is empty if healthy."""
 
     endpoint: str
     healthy: bool
@@ -33,11 +33,11 @@ class Health(NamedTuple):
 
 
 def _endpoints(context: Context, settings: Settings) -> Sequence[str]:
-    """The endpoints that were named, or every member's with ``--cluster``."""
+    """Return the configured endpoints, or those of all members with ``--cluster``."""
     if not context.yes("cluster"):
         return settings.endpoints
     try:
-        with BlockingClient(settings._replace(login=None)) as caller:  # which members there are is no secret
+        with BlockingClient(settings._replace(login=None)) as caller:  # MemberList needs no auth
             path = "/etcdserverpb.Cluster/MemberList"
             answer = caller.ask(path, rpc.MemberListRequest(), rpc.MemberListResponse)
     except TercetError as error:
@@ -48,7 +48,7 @@ def _endpoints(context: Context, settings: Settings) -> Sequence[str]:
 
 
 def health(context: Context) -> None:
-    """``endpoint health``: a linearizable read at each endpoint, all at once."""
+    """Run ``endpoint health``: a linearizable read on all endpoints concurrently."""
     settings = context.settings(format_first=True)
     endpoints = _endpoints(context, settings)
     answers: list[Health] = []
@@ -74,7 +74,7 @@ def _health(settings: Settings, endpoint: str) -> Health:
             caller.ask("/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"health"), rpc.RangeResponse)
     except TercetError as problem:
         error = error_text(problem)
-    except Failure as problem:  # the login
+    except Failure as problem:  # authentication failed
         return Health(endpoint, False, "", problem.text)
     healthy = error in ("", FORBIDDEN)
     took = duration_text(time.monotonic() - started)
@@ -104,7 +104,7 @@ def hashkv(context: Context) -> None:
 def _each(
     context: Context, settings: Settings, path: str, request: Any, answer: type[Any], what: str
 ) -> tuple[list[tuple[str, Any]], str]:
-    """The answers of those endpoints that gave one, and the last error."""
+    """Call each endpoint and return the successful responses and the last error."""
     check_login(settings)
     answers: list[tuple[str, Any]] = []
     last = ""
@@ -119,7 +119,7 @@ def _each(
 
 
 def defrag(context: Context) -> None:
-    """``defrag``: members one after the other, or a data directory that nobody uses."""
+    """Run ``defrag`` on each member in turn, or offline on a data directory."""
     if context.text("data-dir"):
         from ..data_dir import defragment
 
@@ -129,7 +129,7 @@ def defrag(context: Context) -> None:
 
 
 def _defrag(context: Context, settings: Settings) -> int:
-    """How many endpoints failed."""
+    """Defragment each endpoint and return the number of failures."""
     check_login(settings)
     failures = 0
     for endpoint in _endpoints(context, settings):

@@ -1,4 +1,4 @@
-"""``etcdutl defrag`` and ``hashkv``: work on files, with no member running."""
+"""``etcdutl defrag`` and ``hashkv``, which work offline on files."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["defrag", "hashkv"]
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """One record of the file: where it stands, and what is hashed."""
+    """One record of the key bucket."""
 
     revision: int
     deleted: bool
@@ -34,7 +34,7 @@ class _Entry:
 
 
 def defrag(context: Context) -> None:
-    """``defrag``: of a data directory that no member uses."""
+    """Run ``defrag`` on the data directory of a stopped member."""
     data_dir = context.text("data-dir")
     context.need(bool(data_dir), 'required flag(s) "data-dir" not set')
     try:
@@ -45,7 +45,7 @@ def defrag(context: Context) -> None:
 
 
 def hashkv(context: Context) -> None:
-    """``hashkv``: the number that members give for the same history, from a snapshot file."""
+    """Run ``hashkv``: compute from a snapshot file the hash that members report for the same history."""
     context.need(len(context.arguments) == 1, "hashkv expects one argument: the snapshot's file name")
     printer = context.printer.format
     with as_snapshot(context.arguments[0]) as path, opened(path) as (read, size):
@@ -73,7 +73,7 @@ def hashkv(context: Context) -> None:
 
 
 def _histories(database: Database) -> tuple[dict[bytes, list[_Entry]], int]:
-    """Every key's records in order, and the newest revision of all; 1 when there is none."""
+    """Return each key's records in order, and the highest revision (1 if there are none)."""
     histories: dict[bytes, list[_Entry]] = {}
     newest = 1
     bucket = database.bucket(b"key")
@@ -84,10 +84,10 @@ def _histories(database: Database) -> tuple[dict[bytes, list[_Entry]], int]:
 
 
 def _hash(histories: dict[bytes, list[_Entry]], compacted: int, revision: int) -> int:
-    """As ``core.mvcc.hashing``: what is newer than the compaction, and what is still needed of the rest."""
+    """Hash like ``core.mvcc.hashing``: records after the compaction, plus older ones still needed."""
     counted: list[_Entry] = []
-    kept: list[_Entry] = []  # up to the compaction
-    current: list[_Entry] = []  # ... and still the newest at ``revision``
+    kept: list[_Entry] = []  # survived the compaction
+    current: list[_Entry] = []  # of those, still current at ``revision``
     alive = False
     for history in histories.values():
         before = [entry for entry in history if entry.revision <= compacted]

@@ -14,7 +14,7 @@ __all__ = ["help"]
 
 
 def help(context: Context) -> None:
-    """``help [command]``: the root's help when there is no such command."""
+    """Run ``help [command]``. An unknown command shows the top-level help."""
     path: tuple[Command, ...] = (context.program.root,)
     rest = context.arguments
     with contextlib.suppress(UnknownCommand):

@@ -1,4 +1,4 @@
-"""``get``, ``put``, ``del`` and ``compaction``. The request makers serve ``txn``, too."""
+"""``get``, ``put``, ``del`` and ``compaction``. ``txn`` reuses the request builders."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _TOO_MANY: Final = "too many arguments, only accept one argument when `--prefix`
 
 
 def key_range(key: bytes, end: bytes, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
-    """The key and range end that ask for what the flags say."""
+    """Return the key and range end for the given flags."""
     if (prefix or from_key) and not key:
         return b"\0", b"\0"
     if prefix:
@@ -46,7 +46,7 @@ def key_range(key: bytes, end: bytes, prefix: bool, from_key: bool) -> tuple[byt
 
 
 def lease_id(word: str, text: str) -> int:
-    """A lease's id in hexadecimal; ``text`` is the failure's, with a place for the reason."""
+    """Parse a hexadecimal lease ID. ``text`` is the error template, with a placeholder for the reason."""
     try:
         return parse_int(word, 16)
     except ValueError as error:
@@ -63,7 +63,7 @@ def _ends(context: Context) -> tuple[bytes, bytes]:
 
 
 def get_request(context: Context) -> rpc.RangeRequest:
-    """The request that a ``get`` command line means."""
+    """Build the request for a ``get`` command line."""
     context.need(
         bool(context.arguments), "get command needs one argument as key and an optional argument as range_end"
     )
@@ -108,7 +108,7 @@ def get(context: Context) -> None:
 
 
 def _read(settings: Settings, request: rpc.RangeRequest) -> rpc.RangeResponse:
-    """The keys; as a stream where there may be very many, and the server has that."""
+    """Run the range request, streaming it if the result may be large and the server supports that."""
     with BlockingClient(settings) as caller:
         if may_be_long(request):
             try:
@@ -120,7 +120,7 @@ def _read(settings: Settings, request: rpc.RangeRequest) -> rpc.RangeResponse:
 
 
 def put_request(context: Context, standard_input: bool = True) -> rpc.PutRequest:
-    """The request that a ``put`` command line means; ``standard_input`` may have the value."""
+    """Build the request for a ``put`` command line. ``standard_input`` allows a value from stdin."""
     wrong = "put command needs 1 argument and input from stdin or 2 arguments"
     context.need(bool(context.arguments), wrong)
     value = b""
@@ -151,7 +151,7 @@ def put(context: Context) -> None:
 
 
 def delete_request(context: Context) -> rpc.DeleteRangeRequest:
-    """The request that a ``del`` command line means."""
+    """Build the request for a ``del`` command line."""
     context.need(
         len(context.arguments) in (1, 2),
         "del command needs one argument as key and an optional argument as range_end",

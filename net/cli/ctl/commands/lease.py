@@ -18,12 +18,12 @@ __all__ = ["grant", "lease_argument", "list_all", "revoke", "time_to_live"]
 
 
 def lease_argument(context: Context) -> int:
-    """The lease that the only argument names."""
+    """Parse the single argument as a lease ID."""
     return lease_id(context.arguments[0], "bad lease ID arg ({}), expecting ID in Hex")
 
 
 def _asked(context: Context, path: str, request: Any, answer: type[Any], wrong: str) -> Any:
-    """Make the call; its error goes into ``wrong``."""
+    """Make a call, formatting any error with the template ``wrong``."""
     settings = context.settings()
     try:
         return ask_once(settings, path, request, answer)
@@ -32,7 +32,7 @@ def _asked(context: Context, path: str, request: Any, answer: type[Any], wrong: 
 
 
 def _looked_up(context: Context, path: str, request: Any, answer: type[Any]) -> Any:
-    """Make a call that has no time limit, and whose failure is one of the connection."""
+    """Make a call without a response timeout, reporting any error as a connection failure."""
     settings = context.settings()
     try:
         return ask_once(settings, path, request, answer, patient=True)
@@ -74,7 +74,7 @@ def revoke(context: Context) -> None:
 def time_to_live(context: Context) -> None:
     """``lease timetolive``."""
     context.need(len(context.arguments) == 1, "lease timetolive command needs lease ID as argument")
-    context.settings()  # what is wrong there is told first
+    context.settings()  # report invalid settings first
     request = rpc.LeaseTimeToLiveRequest(ID=lease_argument(context), keys=context.yes("keys"))
     path = "/etcdserverpb.Lease/LeaseTimeToLive"
     answer = _looked_up(context, path, request, rpc.LeaseTimeToLiveResponse)

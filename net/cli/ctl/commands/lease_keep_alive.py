@@ -1,4 +1,4 @@
-"""``lease keep-alive``: once, or until the lease is gone."""
+"""``lease keep-alive``: renew a lease once or continuously."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from .lease import lease_argument
 
 __all__ = ["keep_alive"]
 
-#: How long the first answer may take once there is a connection.
+#: Timeout for the first response, in addition to the dial timeout.
 FIRST_SECONDS = 1.0
 GONE = "etcdserver: requested lease not found"
 
 
 def keep_alive(context: Context) -> None:
-    """``lease keep-alive``: once, or until the lease is gone."""
+    """Run ``lease keep-alive``, once or until the lease expires or is revoked."""
     context.need(len(context.arguments) == 1, "lease keep-alive command needs lease ID as argument")
     lease = lease_argument(context)
     settings = context.settings()
@@ -50,7 +50,7 @@ async def _keep_alive_once(settings: Settings, lease: int) -> rpc.LeaseKeepAlive
 
 
 async def _renewed(client: RpcClient, lease: int) -> rpc.LeaseKeepAliveResponse | None:
-    """Renew once; None when there was no answer in time."""
+    """Renew the lease once. Return None on timeout."""
     answer = None
     with world().clock.timeout(client.request_timeout):
         connection = await client.connection()
@@ -64,7 +64,7 @@ async def _renewed(client: RpcClient, lease: int) -> rpc.LeaseKeepAliveResponse 
 
 
 async def _keep_alive(context: Context, settings: Settings, lease: int) -> None:
-    """Renew at every third of the lease's life, and print each answer, until it is gone for all we know."""
+    """Renew every third of the TTL and print each response, until the lease is presumed expired."""
     clock = world().clock
     async with connect(settings) as client:
         lives_until = clock.monotonic() + settings.dial_timeout + FIRST_SECONDS

@@ -1,4 +1,4 @@
-"""``lock`` and ``elect``: hold a lock or an office until interrupted, or while a command runs."""
+"""``lock`` and ``elect``: hold a lock or leadership until interrupted or while a command runs."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def _run(context: Context, function: Callable[..., Coroutine[Any, Any, None]], s
 
 
 class _Interruption:
-    """A signal that ends what waits; while ``starting`` it ends everything."""
+    """Signal handling: a signal cancels the current wait, or the whole command while ``starting``."""
 
     def __init__(self) -> None:
         self.starting = True
         self._came = trio.Event()
 
     async def around(self, body: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run ``body`` with signals taken, those that came before we could take them as well."""
+        """Run ``body`` with signal handling, including signals that arrived while blocked."""
         with trio.open_signal_receiver(*HELD_SIGNALS) as signals:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_SIGNALS)
             async with trio.open_nursery() as nursery:
@@ -65,7 +65,7 @@ class _Interruption:
                 nursery.cancel_scope.cancel()
 
     async def until(self, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
-        """Do ``work`` until it is done or a signal comes; True when it was done."""
+        """Run ``work`` until it finishes or a signal arrives. Return whether it finished."""
         self.starting = False
         done = False
         async with trio.open_nursery() as nursery:
@@ -120,7 +120,7 @@ async def _show_key(context: Context, client: RpcClient, key: bytes, lost: str) 
 
 
 def elect(context: Context) -> None:
-    """``elect``: campaign with a proposal, or look on with ``--listen``."""
+    """Run ``elect``: campaign with a proposal, or observe with ``--listen``."""
     context.need(
         len(context.arguments) in (1, 2),
         "elect takes one election name argument and an optional proposal argument",
@@ -162,7 +162,7 @@ async def _observe(context: Context, settings: Settings, interruption: _Interrup
 
 
 async def _one_leader(context: Context, client: RpcClient, prefix: bytes) -> None:
-    """Wait for a leader, print its proposals, and return when it has left."""
+    """Wait for a leader, print its proposals, and return when its key is deleted."""
     answer = await first_key(client, prefix)
     while not answer.kvs:
         create = rpc.WatchCreateRequest(

@@ -1,4 +1,4 @@
-"""``make-mirror``: copies a prefix to another cluster, then whatever changes, revision by revision."""
+"""``make-mirror``: copy a prefix to another cluster, then replicate changes revision by revision."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = ["make_mirror"]
 
 PAGE: Final = 1000
 REPORT_SECONDS: Final = 30.0
-#: The destination may be away for as long as it wants.
+#: Writes wait indefinitely for an unavailable destination.
 FOREVER: Final = 10 * 365 * 86400.0
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 
@@ -41,7 +41,7 @@ def make_mirror(context: Context) -> None:
 
 
 class _Mirror:
-    """The copy under way."""
+    """The state of a running mirror."""
 
     def __init__(self, context: Context, source: RpcClient, destination: RpcClient) -> None:
         self._source = source
@@ -60,7 +60,7 @@ class _Mirror:
         return (self._prefix, prefix_end(self._prefix)) if self._prefix else (b"\0", b"\0")
 
     async def copy_all(self) -> int:
-        """Copy what is there; the revision that was copied."""
+        """Copy the current keys and return the revision that was copied."""
         answer = await ask(
             self._source, "/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"foo"), rpc.RangeResponse
         )
@@ -114,7 +114,7 @@ class _Mirror:
         await ask(self._destination, "/etcdserverpb.KV/Txn", request, rpc.TxnResponse, timeout=FOREVER)
 
     async def report(self) -> None:
-        """Print how many keys were copied, every half minute; runs until cancelled."""
+        """Print the number of copied keys every 30 s until cancelled."""
         while True:
             await world().clock.sleep(REPORT_SECONDS)
             write(f"{self.copied}\n")

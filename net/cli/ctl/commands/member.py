@@ -53,7 +53,7 @@ def _add(settings: Settings, urls: list[str], learner: bool, simple: bool) -> An
         if not simple:
             return answer
         known = answer.header.member_id
-        while True:  # another member may answer now, which does not know the new one yet
+        while True:  # after a failover, the responding member may not know the new one yet
             members = caller.ask(LIST, rpc.MemberListRequest(), rpc.MemberListResponse)
             if members.header.member_id == known:
                 break
@@ -73,7 +73,7 @@ def remove(context: Context) -> None:
 
 
 def update(context: Context) -> None:
-    """``member update``: its peer URLs."""
+    """Run ``member update``, which changes the peer URLs."""
     member = _member(context)
     urls = _urls(context)
     settings = context.settings()
@@ -84,7 +84,7 @@ def update(context: Context) -> None:
 
 
 def list_all(context: Context) -> None:
-    """``member list``, as the answering member knows them."""
+    """Run ``member list``, which shows the responding member's view."""
     consistency = context.text("consistency")
     if consistency not in ("l", "s"):
         raise Failure(BAD_FEATURE, f'unknown consistency flag "{consistency}"')

@@ -41,7 +41,7 @@ def list_all(context: Context) -> None:
 
 
 def _ends(context: Context, first: int) -> tuple[bytes, bytes]:
-    """The range that the arguments from ``first`` on mean; with an empty key an end means nothing."""
+    """Return the key range from the arguments starting at ``first``. An empty key ignores the end."""
     prefix, from_key = context.yes("prefix"), context.yes("from-key")
     key, has_end = context.raw(first), len(context.arguments) > first + 1
     if key and has_end:

@@ -30,7 +30,7 @@ PATH = "/etcdserverpb.Maintenance/Snapshot"
 
 
 def _log(message: str, **fields: object) -> None:
-    """One line of JSON on standard error, as etcd's tools log what takes long."""
+    """Log one JSON line to stderr, as etcd's tools do for long operations."""
     line = {"level": "info", "ts": round(time.time(), 6), "caller": "snapshot", "msg": message, **fields}
     complain(json.dumps(line, separators=(",", ":"), ensure_ascii=False) + "\n")
 
@@ -54,7 +54,7 @@ def save(context: Context) -> None:
 
 
 async def _save(settings: Settings, path: str, limit: float) -> None:
-    """Save to a file, within a limit of seconds."""
+    """Save a snapshot to a file within ``limit`` seconds."""
     from ..connect import world
 
     with world().clock.timeout(limit) as scope:
@@ -91,7 +91,7 @@ async def _fetch(settings: Settings, path: str) -> None:
 
 
 def status(context: Context) -> None:
-    """``snapshot status``: looks at every entry of the file."""
+    """Run ``snapshot status``, which scans every entry of the file."""
     context.need(len(context.arguments) == 1, "snapshot status requires exactly one argument")
     printer = context.printer
     from tercet.core.etcd.snapshot import snapshot_status
@@ -105,7 +105,7 @@ def status(context: Context) -> None:
 
 
 def _members(text: str) -> dict[str, tuple[str, ...]]:
-    """The members that ``--initial-cluster`` names, with their peer URLs."""
+    """Parse ``--initial-cluster`` into peer URLs by member name."""
     members: dict[str, list[str]] = {}
     for part in filter(None, text.split(",")):
         name, _, url = part.strip().partition("=")
@@ -114,7 +114,7 @@ def _members(text: str) -> dict[str, tuple[str, ...]]:
 
 
 def restore(context: Context) -> None:
-    """``snapshot restore``: a data directory for one member of a new cluster."""
+    """Run ``snapshot restore``: create the data directory for one member of a new cluster."""
     context.need(len(context.arguments) == 1, "snapshot restore requires exactly one argument")
     from tercet.net.startup.restore import RestoreOptions
 
@@ -142,7 +142,7 @@ def restore(context: Context) -> None:
     }
     from ..backend_export import as_snapshot
 
-    beside = os.path.dirname(os.path.abspath(data_dir))  # where there has to be room in any case
+    beside = os.path.dirname(os.path.abspath(data_dir))  # this disk needs the space anyway
     folder = beside if os.path.isdir(beside) else None
     with as_snapshot(path, damaged_too=options.skip_hash_check, folder=folder) as source:
         context.run(_restore, source, options, places)

@@ -1,4 +1,4 @@
-"""``txn``: conditions, what to do when all hold, what to do otherwise; a blank line ends each part."""
+"""``txn``: read the comparisons, success requests and failure requests, each ended by a blank line."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _RESULTS: Final = {
     b">": rpc.Compare.GREATER,
     b"<": rpc.Compare.LESS,
 }
-#: Spelling -> the field that is compared.
+#: Maps each target name to the compared field.
 _TARGETS: Final = {
     "ver": "version", "version": "version", "c": "create_revision", "create": "create_revision",
     "m": "mod_revision", "mod": "mod_revision", "val": "value", "value": "value", "lease": "lease",
@@ -81,7 +81,7 @@ def _part(title: str, interactive: bool, read: Callable[[bytes], Item]) -> list[
 
 
 def read_compare(line: bytes) -> rpc.Compare:
-    """Read a condition such as ``mod("key") > "0"``. Raises ``Failure``."""
+    """Parse a comparison such as ``mod("key") > "0"``. Raises ``Failure``."""
     shown = os.fsdecode(line)
     target, bracket, rest = line.partition(b"(")
     if not bracket:
@@ -114,12 +114,12 @@ def read_compare(line: bytes) -> rpc.Compare:
 
 
 def _said(text: bytes) -> bytes:
-    """What a text in either kind of quotes says."""
+    """Unquote a double-quoted or backquoted string."""
     return text[1:-1] if text[:1] == b"`" else unquoted(text)
 
 
 def _operation(context: Context, line: bytes) -> rpc.RequestOp:
-    """Read a request: a ``get``, ``put`` or ``del`` command line."""
+    """Parse a ``get``, ``put`` or ``del`` line into a request."""
     shown = os.fsdecode(line)
     words = [os.fsdecode(word) for word in split_line(line)]
     if len(words) < 2:

@@ -13,7 +13,7 @@ __all__ = ["add", "delete", "get", "grant_role", "list_all", "passwd", "revoke_r
 
 
 def add(context: Context) -> None:
-    """``user add``: the password is in the argument, in a flag, typed, piped, or there is none."""
+    """Run ``user add``. The password comes from the argument, a flag, a prompt or stdin, or is omitted."""
     name, password = only_name(context, "user add", "user"), context.text("new-user-password")
     options = auth_pb2.UserAddOptions(no_password=context.yes("no-password"))
     if not password and not options.no_password:
@@ -32,7 +32,7 @@ def delete(context: Context) -> None:
 
 
 def get(context: Context) -> None:
-    """``user get``: roles, or with ``--detail`` what they permit."""
+    """Run ``user get``: list the roles, with their permissions if ``--detail`` is set."""
     name = only_name(context, "user get", "user")
     if not context.yes("detail"):
         show_named(context, "user_get", "UserGet", "name", name)

@@ -12,13 +12,13 @@ __all__ = ["migrate", "version"]
 
 
 def version(context: Context) -> None:
-    """``version``: of the command line whose words these are."""
+    """Run ``version``: print the version of the emulated etcd tool."""
     program = context.program
     write(f"{program.root.name} version: {program.version}\nAPI version: {program.api_version}\n")
 
 
 def migrate(context: Context) -> None:
-    """``migrate``: there is no store of etcd's API 2 in our data directories, so it ends in an error."""
+    """Run ``migrate``. It always fails, because Tercet data directories have no etcd v2 store file."""
     if not context.text("transformer"):
         write("using default transformer\n")
     folder = os.path.join(context.text("data-dir"), "member", "snap")

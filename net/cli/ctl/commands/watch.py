@@ -1,4 +1,4 @@
-"""``watch``: prints what changes, runs a command for every event, takes more watches from standard input."""
+"""``watch``: print events, optionally run a command for each, or read watches from stdin."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def _single(
 
 
 async def _print_all(context: Context, watched: RawWatch, command: tuple[str, ...]) -> None:
-    """Print answers until the server cancels the watch."""
+    """Print responses until the server cancels the watch."""
     while True:
         try:
             answer = await watched.receive()
@@ -137,7 +137,7 @@ async def _interactive(context: Context, settings: Settings) -> None:
 def _begin(
     context: Context, client: RpcClient, words: list[str], watches: list[RawWatch], nursery: trio.Nursery
 ) -> None:
-    """Begin the watch of one line; wrong words end the program. Raises ``BadWatch`` for what is no range."""
+    """Start a watch for one input line. Invalid flags are fatal; an invalid range raises ``BadWatch``."""
     command = context.path[-1]
     try:
         parsed = parse_flags({flag.name: flag for flag in command.flags}, words[1:])

@@ -1,4 +1,4 @@
-"""What a ``watch`` command line means: keys from arguments or the environment, a command behind ``--``."""
+"""Parse ``watch`` arguments: keys from the command line or environment, and a command after ``--``."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ KEY_AND_END: Final = 2
 
 
 class BadWatch(ValueError):
-    """The command line contradicts itself, or the environment."""
+    """The watch arguments are inconsistent or conflict with the environment."""
 
 
 @dataclass(frozen=True, slots=True)
 class WatchArgs:
-    """Arguments that name keys, and the command to run for every event; () for none."""
+    """The key arguments and the command to run for each event (empty for none)."""
 
     keys: tuple[bytes, ...]
     command: tuple[str, ...]
 
     def request(self, *, prefix: bool, revision: int, prev_kv: bool, notify: bool) -> rpc.WatchCreateRequest:
-        """The request; of more than two keys only the first counts. Raises ``BadWatch``."""
+        """Build the request. With more than two keys, only the first is used. Raises ``BadWatch``."""
         if not self.keys:
             raise BadWatch(WRONG_NUMBER)
         has_end = len(self.keys) == KEY_AND_END
@@ -43,7 +43,7 @@ class WatchArgs:
 
 
 def keys_of_environment(environment: Mapping[str, str]) -> tuple[str, str]:
-    """The key and the range end that variables name, "" for neither. Raises ``BadWatch``."""
+    """Return the key and range end from the environment ("" if unset). Raises ``BadWatch``."""
     key, end = environment.get("ETCDCTL_WATCH_KEY", ""), environment.get("ETCDCTL_WATCH_RANGE_END", "")
     if end and not key:
         raise BadWatch(f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quoted(end)}")
@@ -51,7 +51,7 @@ def keys_of_environment(environment: Mapping[str, str]) -> tuple[str, str]:
 
 
 def watch_words(arguments: Sequence[str], dash: int, environment: Mapping[str, str]) -> WatchArgs:
-    """Take the arguments apart; ``dash`` is where ``--`` stood, -1 for nowhere. Raises ``BadWatch``."""
+    """Parse the arguments. ``dash`` is the position of ``--``, or -1. Raises ``BadWatch``."""
     command: tuple[str, ...] = ()
     words = list(arguments)
     if dash >= 0:

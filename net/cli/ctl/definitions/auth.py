@@ -1,4 +1,4 @@
-"""The commands of etcdctl about users, roles and authentication. See ``etcdctl_table``."""
+"""Definitions of etcdctl's user, role and auth commands. See ``etcdctl``."""
 
 from __future__ import annotations
 

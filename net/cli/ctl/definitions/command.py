@@ -1,7 +1,6 @@
-"""What a command is: a name, a usage line, flags, and where the function is that does it.
+"""The data types that define commands: name, usage line, flags and implementing function.
 
-Tables of commands are data (``etcdctl_table``, ``etcdutl_table``); the functions are imported when they are
-called.
+The command tables (``etcdctl``, ``etcdutl``) are pure data. A command's module is imported only when it runs.
 """
 
 from __future__ import annotations
@@ -15,28 +14,28 @@ __all__ = ["Command", "Program"]
 
 
 class Command(NamedTuple):
-    """One command. ``run`` is ``module:function`` below ``tercet.net.cli.ctl``, empty for a mere group."""
+    """A command. ``run`` is ``module:function`` under ``tercet.net.cli.ctl``, or empty for a group."""
 
     use: str  # the name, then the arguments as the usage line shows them
     short: str
     run: str = ""
     long: str = ""
     flags: tuple[Flag, ...] = ()
-    inherited: tuple[Flag, ...] = ()  # also valid for all sub-commands, shown only here
+    inherited: tuple[Flag, ...] = ()  # also accepted by all subcommands
     children: tuple[Command, ...] = ()
     aliases: tuple[str, ...] = ()
     plain_usage: bool = False  # the usage line has no "[flags]"
-    own_words: bool = False  # its flags are its own affair: everything is an argument
+    own_words: bool = False  # skip flag parsing; everything is an argument
     hidden: bool = False
-    is_ours: bool = False  # etcd's program of that name has no such command
-    holds_signals: bool = False  # an interrupt must not end it before it can tidy up
+    is_ours: bool = False  # a Tercet extension
+    holds_signals: bool = False  # block signals until it can clean up
 
     @property
     def name(self) -> str:
         return self.use.partition(" ")[0]
 
     def child(self, word: str) -> Command | None:
-        """The sub-command of that name or alias, or the only one that begins so."""
+        """Return the subcommand with this name, alias or unique prefix, or None."""
         near = []
         for command in self.children:
             if word == command.name or word in command.aliases:
@@ -46,7 +45,7 @@ class Command(NamedTuple):
         return near[0] if len(near) == 1 else None
 
     def leaves(self, path: str = "") -> Iterator[tuple[str, Command]]:
-        """All commands below that do something, with their paths, in alphabetical order."""
+        """Yield (path, command) for all visible leaf commands in alphabetical order."""
         for command in sorted(self.children, key=lambda one: one.name):
             below = f"{path} {command.name}".strip()
             if command.hidden:
@@ -58,7 +57,7 @@ class Command(NamedTuple):
 
 
 class Program(NamedTuple):
-    """A whole command line. ``flags`` are the global ones; ``prefix`` that of its environment variables."""
+    """A command-line program with its global ``flags`` and environment variable ``prefix``."""
 
     root: Command
     version: str  # the help text's VERSION
@@ -67,7 +66,7 @@ class Program(NamedTuple):
     prefix: str
 
     def path(self, words: tuple[str, ...]) -> tuple[Command, ...]:
-        """The commands from the root down to the one that ``words`` name."""
+        """Return the commands from the root to the one that ``words`` names."""
         commands = [self.root]
         for word in words:
             child = commands[-1].child(word)

@@ -1,4 +1,4 @@
-"""``completion`` and its shells: what helps a person to install a script."""
+"""Definitions of the ``completion`` commands, with installation instructions for each shell."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ to your powershell profile."""
 
 
 def completion(program: str) -> Command:
-    """The commands that write completion scripts for a program."""
+    """Return the ``completion`` command group for a program."""
 
     def shell(name: str, long: str) -> Command:
         return Command(

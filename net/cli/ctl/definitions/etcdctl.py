@@ -1,7 +1,7 @@
-"""The commands and flags of etcdctl for API 3: names, usage lines and defaults are an interface, so data.
+"""Definitions of etcdctl's v3 commands and flags.
 
-Usage lines and one-line texts are those that etcd 3.4's users know; what 3.5 added is taken as well, and
-hidden from help texts whose shape scripts and recordings compare.
+Usage lines and descriptions match etcd 3.4. Additions from 3.5 are accepted but hidden, because scripts and
+golden recordings compare the help texts.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ _CLUSTER: Final = (
         flags=(
             bool_flag("cluster", "use all endpoints from the cluster member list"),
             text_flag("data-dir", "Optional. If present, defragments a data directory not in use by etcd."),
-            text_flag("wal-dir", "Where the log of that data directory is, if elsewhere", hidden=True),
+            text_flag("wal-dir", "WAL directory, if it is not inside the data directory", hidden=True),
         ),
     ),
     Command(
@@ -330,10 +330,10 @@ _COPIES: Final = (
                 "destination prefix to mirror a prefix to a different prefix in the destination cluster",
             ),
             text_flag("dest-user", "username[:password] at the destination cluster", hidden=True),
-            Flag("max-txn-ops", "uint", 128, "operations in one transaction at most", hidden=True),
+            Flag("max-txn-ops", "uint", 128, "maximum operations per transaction", hidden=True),
             bool_flag("no-dest-prefix", "mirror key-values to the root of the destination cluster"),
             text_flag("prefix", "Key-value prefix to mirror"),
-            Flag("rev", "int", 0, "revision to begin with", hidden=True),
+            Flag("rev", "int", 0, "revision to start mirroring from", hidden=True),
         ),
     ),
     Command(
@@ -365,15 +365,15 @@ _COPIES: Final = (
 
 _CALL: Final = Command(
     "call [machine.method] [argument ...]",
-    "Calls a state machine of your own",
+    "Calls a user state machine",
     "commands.call:call",
     long=(
-        "Calls a command or query of a state machine that the members were started with (--machine).\n"
-        "Without arguments it lists what there is. Arguments are JSON, or else text;\n"
-        "text that would be a number, like 123 below, needs quotes of its own:\n\n"
-        "$ call counter.add 3\n$ call counter.add -- -3\n$ call jobs.add '\"123\"' '{\"tries\": 1}'"
+        "Calls a command or query of a state machine that the members loaded with --machine.\nWithout "
+        "arguments, lists the available methods. Arguments are parsed as JSON, or else as text;\nto pass "
+        "text that looks like a number, such as 123 below, quote it as a JSON string:\n\n$ call "
+        "counter.add 3\n$ call counter.add -- -3\n$ call jobs.add '\"123\"' '{\"tries\": 1}'"
     ),
-    hidden=True,  # etcdctl's list of commands is told word for word
+    hidden=True,  # the command list must match etcdctl's
     is_ours=True,
 )
 
@@ -417,7 +417,7 @@ _CHECK: Final = Command(
 
 
 def help_command(program: str) -> Command:
-    """The command that shows help texts."""
+    """Return the ``help`` command for a program."""
     return Command(
         "help [command]",
         "Help about any command",
@@ -429,7 +429,7 @@ def help_command(program: str) -> Command:
     )
 
 
-#: What completion scripts ask; its arguments are the words typed so far.
+#: Called by the completion scripts with the arguments typed so far.
 COMPLETE: Final = Command(
     "__complete", "Completes a command line", "commands.completion:complete", own_words=True, hidden=True
 )

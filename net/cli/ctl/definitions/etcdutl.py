@@ -1,4 +1,4 @@
-"""The commands and flags of etcdutl (etcd 3.5): what works on files, with no cluster."""
+"""Definitions of the commands and flags of etcdutl (etcd 3.5), which works offline on files."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .etcdctl import COMPLETE, SNAPSHOT_FILES, help_command
 __all__ = ["ETCDUTL"]
 
 _restore, *others = SNAPSHOT_FILES
-#: Etcdutl 3.6 has these; etcdctl 3.4 has not.
+#: These flags exist in etcdutl 3.6 but not in etcdctl 3.4.
 _AFTER_RESTORE: Final = (
     Flag("bump-revision", "int", 0, "How much to increase the latest revision after restore"),
     bool_flag(
@@ -39,7 +39,7 @@ ETCDUTL: Final = Program(
                         "",
                         "Required. Defragments a data directory not in use by etcd.",
                     ),
-                    Flag("wal-dir", "string", "", "Where the log of that data directory is, if elsewhere."),
+                    Flag("wal-dir", "string", "", "WAL directory, if it is not inside the data directory."),
                 ),
             ),
             Command(

@@ -1,4 +1,4 @@
-"""``--write-out=fields``: one ``"Name" : value`` a line, texts quoted as Go quotes them."""
+"""``--write-out=fields``: one ``"Name" : value`` per line, with Go-quoted strings."""
 
 from __future__ import annotations
 
@@ -186,7 +186,7 @@ _SHAPES: Final[dict[str, Callable[..., str]]] = {
 
 
 class FieldsPrinter:
-    """See the module's text."""
+    """The printer for ``--write-out=fields``."""
 
     format = "fields"
 

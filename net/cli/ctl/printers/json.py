@@ -1,7 +1,7 @@
-"""``--write-out=json``: answers as Go's encoder writes etcd's structures.
+"""``--write-out=json``: responses as Go's JSON encoder writes etcd's structs.
 
-Fields have their names in the protocol and are left out when empty; numbers are numbers, bytes are Base64,
-enums are numbers. A few answers are not the protocol's messages but the client library's own structures.
+Fields use their protobuf names and are omitted when empty. Integers and enums are numbers, and bytes are
+Base64. A few responses use the structs of etcd's client library instead of the protobuf messages.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def _value(field: Any, value: Any) -> str:
 
 
 def _members(message: Any) -> list[str]:
-    """The fields that are set, as ``"name":value``."""
+    """Return the fields that are set, as ``"name":value``."""
     parts = []
     for field in message.DESCRIPTOR.fields:
         oneof = field.containing_oneof
@@ -67,12 +67,12 @@ def _members(message: Any) -> list[str]:
 
 
 def message_json(message: Any) -> str:
-    """A protobuf message as one JSON object."""
+    """Encode a protobuf message as a JSON object."""
     return "{" + ",".join(_members(message)) + "}"
 
 
 def _headed(answer: Any, *members: str) -> str:
-    """The header's fields and others side by side."""
+    """Return a JSON object with the header's fields inlined next to ``members``."""
     return "{" + ",".join([*_members(answer.header), *members]) + "}"
 
 
@@ -152,7 +152,7 @@ _SHAPES: Final[dict[str, Callable[..., str]]] = {
 
 
 class JsonPrinter:
-    """See the module's text."""
+    """The printer for ``--write-out=json``."""
 
     format = "json"
 

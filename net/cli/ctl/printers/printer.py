@@ -1,7 +1,7 @@
-"""Printing answers: one ``Printer`` for each ``--write-out``, looked up by the kind of answer.
+"""The ``Printer`` interface and its lookup by ``--write-out`` format.
 
-A kind is a short name (``get``, ``member_list``); each format has a table from kinds to functions. A format
-that cannot show a kind fails with status 4, after the command has been done: so does etcdctl.
+Each format maps response kinds (``get``, ``member_list``) to functions. As in etcdctl, a format that does not
+support a kind fails with status 4 after the command has run.
 """
 
 from __future__ import annotations
@@ -23,24 +23,23 @@ _MODULES = {
 
 
 class Printer(Protocol):
-    """Prints answers in one format; ``format`` is its name. ``value_only`` leaves keys out, where that is
-    possible."""
+    """Prints responses in the format named ``format``. ``value_only`` omits keys where supported."""
 
     format: str
     value_only: bool
 
     def show(self, kind: str, answer: Any, *more: Any) -> None:
-        """Print an answer.
+        """Print a response.
 
         Args:
-            kind: What it is.
-            answer: The protobuf message, or for kinds of several endpoints a list of pairs.
-            more: What the kind's text needs besides: names, ids.
+            kind: The response kind.
+            answer: The protobuf message, or a list of (endpoint, message) pairs for per-endpoint kinds.
+            more: Extra values that the output needs, such as names or IDs.
         """
 
 
 def printer_for(name: str, hexadecimal: bool) -> Printer | None:
-    """The printer of a format, None when there is no such format."""
+    """Return the printer for a format, or None if the format is unknown."""
     if name not in _MODULES:
         return None
     module, kind = _MODULES[name]
@@ -49,5 +48,5 @@ def printer_for(name: str, hexadecimal: bool) -> Printer | None:
 
 
 def unsupported(name: str) -> Failure:
-    """This format does not know that kind."""
+    """Return the failure for a response kind that the format does not support."""
     return Failure(BAD_FEATURE, f"{name} not supported as output format")

@@ -1,4 +1,4 @@
-"""``--write-out=protobuf``: the answer's own bytes, and nothing behind them."""
+"""``--write-out=protobuf``: the serialized response, without a trailing newline."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from .printer import unsupported
 
 __all__ = ["ProtobufPrinter"]
 
-#: Answers of which etcd's client library keeps the header and plain numbers: only the header is printed.
+#: etcd's client library wraps these responses in its own structs, so only their header is printed.
 _HEADERS: Final = frozenset({"grant", "keep_alive", "time_to_live", "leases"})
 _UNSUPPORTED: Final = frozenset({"health", "status", "hashkv", "db_status"})
 
 
 class ProtobufPrinter:
-    """See the module's text."""
+    """The printer for ``--write-out=protobuf``."""
 
     format = "protobuf"
 

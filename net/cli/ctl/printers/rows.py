@@ -1,4 +1,4 @@
-"""Answers as rows of words: what the table format frames and the simple one joins with commas."""
+"""Convert responses to rows of strings for the table and simple formats."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``--write-out=simple``: short texts for people and for ``cut``."""
+"""``--write-out=simple``: plain text for humans and shell pipelines."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ _SHAPES: Final[dict[str, Callable[..., str]]] = {
 
 
 class SimplePrinter:
-    """See the module's text."""
+    """The printer for ``--write-out=simple``."""
 
     format = "simple"
 

@@ -1,4 +1,4 @@
-"""``--write-out=table``: rows in a frame of ``+``, ``-`` and ``|``, for those answers that are rows."""
+"""``--write-out=table``: ASCII tables for tabular responses."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from .rows import HEADS, ROWS
 
 __all__ = ["TablePrinter", "framed"]
 
-#: Longer texts with spaces in them go over several lines.
+#: Longer cells are wrapped at spaces.
 CELL_WIDTH = 30
 
 
 def framed(heads: tuple[str, ...], rows: list[list[str]]) -> str:
-    """A table: heads in capitals and centred, cells to the right."""
+    """Render a table with centered uppercase headers and right-aligned cells."""
     titles = [head.upper() for head in heads]
     wrapped = [[_lines(cell) for cell in row] for row in rows]
     widths = [
@@ -48,7 +48,7 @@ def _row(cells: list[str]) -> str:
 
 
 class TablePrinter:
-    """See the module's text."""
+    """The printer for ``--write-out=table``."""
 
     format = "table"
 

@@ -1,7 +1,7 @@
-"""Elastic tab stops: a cell ends at a tab, and cells of neighbouring lines in one column get one width.
+"""Elastic tabstops, as in Go's ``text/tabwriter``.
 
-Widths are multiples of 8 and padding is made of tabs, as help texts of Go programs have it. A column is a
-run of neighbouring lines that have a tab-ended cell there; the last cell of a line is text of any length.
+A cell ends at a tab, and a column is a run of adjacent lines with a cell at the same position. Widths are
+multiples of 8 and padded with tabs. The last cell of a line is not part of a column.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ TAB = 8
 
 
 def align(text: str) -> str:
-    """Lay out a text whose cells are separated by tabs."""
+    """Align the tab-separated cells of a text."""
     rows = [line.split("\t") for line in text.split("\n")]
     widths: list[list[int]] = [[] for _ in rows]
     _columns(rows, widths, 0, len(rows), 0)
@@ -20,7 +20,7 @@ def align(text: str) -> str:
 
 
 def _columns(rows: list[list[str]], widths: list[list[int]], start: int, end: int, column: int) -> None:
-    """Set the width of ``column`` in each run of lines from ``start`` to ``end``, then of those inside."""
+    """Compute the width of ``column`` for each run of lines in [start, end), then recurse."""
     row = start
     while row < end:
         if len(rows[row]) - 1 <= column:

@@ -1,7 +1,7 @@
-// The page as a whole: which view is open, who is logged in, and the look at the cluster every second or two.
+// Page shell: view routing, login, and polling of the cluster status.
 
-const LOOK_SECONDS = 1.5;
-const cluster = { view: null, text: "", silent: false };
+const POLL_SECONDS = 1.5;
+const cluster = { view: null, text: "", unreachable: false };
 const VIEWS = {
   members: { name: "Members", show: () => {}, draw: showMembers },
   keys: { name: "Keys", show: showKeys, draw: null },
@@ -11,7 +11,7 @@ const VIEWS = {
 const page = { name: "", writes: false, ended: null };
 const writing = () => page.writes;
 
-/** Draw the open view again; the keyboard stays where it was. */
+/** Redraw the current view, preserving keyboard focus. */
 function draw() {
   const place = $("view"), view = VIEWS[page.name];
   if (!view?.draw) return;
@@ -28,26 +28,26 @@ function open() {
   page.name = name;
   leaveKeyView();
   for (const link of $("tabs").children) link.toggleAttribute("aria-current", link.hash === `#${name}`);
-  $("view").replaceChildren(h("p", { class: "quiet" }, "Asking the cluster ..."));
+  $("view").replaceChildren(h("p", { class: "quiet" }, "Loading ..."));
   document.body.dataset.view = name;
   if (needsLogin()) return;
   draw();
-  Promise.resolve(VIEWS[name].show($("view"), page.ended.signal)).catch((problem) => {
-    if (problem.code === UNAUTHENTICATED) logOut();
-    else $("view").replaceChildren(h("p", { class: "bad panel" }, problem.message));
+  Promise.resolve(VIEWS[name].show($("view"), page.ended.signal)).catch((error) => {
+    if (error.code === UNAUTHENTICATED) logOut();
+    else $("view").replaceChildren(h("p", { class: "bad panel" }, error.message));
   });
 }
 function leaveKeyView() {
-  looked.watch?.abort();
+  currentKey.watch?.abort();
   document.body.classList.remove("key-open");
 }
 
-// -- who ------------------------------------------------------------------------------------------------
+// -- login ----------------------------------------------------------------------------------------------
 
 function needsLogin() {
   if (!cluster.view?.auth || session.token) return false;
   $("view").replaceChildren(h("form", { class: "panel login", onsubmit: logIn },
-    h("h1", {}, "Log in"), h("p", { class: "quiet" }, "This cluster asks who you are. You will see what your roles let you see."),
+    h("h1", {}, "Log in"), h("p", { class: "quiet" }, "Auth is enabled on this cluster. Your roles determine what you can see."),
     h("label", {}, "User", h("input", { name: "name", autocomplete: "username", required: true })),
     h("label", {}, "Password", h("input", { name: "password", type: "password", autocomplete: "current-password" })),
     h("button", { class: "main" }, "Log in"), h("p", { class: "bad", id: "login-trouble", role: "alert" })));
@@ -64,51 +64,51 @@ async function logIn(event) {
     sessionStorage.setItem("user", name);
     controls();
     open();
-  } catch (problem) { $("login-trouble").textContent = problem.message; }
+  } catch (error) { $("login-trouble").textContent = error.message; }
 }
 function logOut() {
   Object.assign(session, { token: "", user: "" });
   sessionStorage.clear();
   Object.assign(tree, { roots: [], rows: [], selected: null });
-  kept.clear();
+  directories.clear();
   controls();
   open();
 }
 
-// -- the look at the cluster ------------------------------------------------------------------------------
+// -- cluster status polling -------------------------------------------------------------------------------
 
-async function look() {
+async function poll() {
   try {
-    const view = await ask("/ui/cluster", undefined, "GET"), text = JSON.stringify(view), first = !cluster.view, was = cluster.view?.auth;
-    if (cluster.silent) { cluster.silent = false; say("This member answers again.", "good"); }
-    notice(view);
+    const view = await fetchJson("/ui/cluster", undefined, "GET"), text = JSON.stringify(view), first = !cluster.view, was = cluster.view?.auth;
+    if (cluster.unreachable) { cluster.unreachable = false; showNotice("This member is reachable again.", "good"); }
+    logChanges(view);
     cluster.view = view;
     if (first || was !== view.auth) { controls(); open(); }
     else if (text !== cluster.text && page.name === "members" && !needsLogin()) draw();
     cluster.text = text;
-  } catch (problem) {
-    if (!cluster.silent) tell("The member that serves this page does not answer.", "bad");
-    cluster.silent = true;
+  } catch (error) {
+    if (!cluster.unreachable) logEvent("The member that serves this page is unreachable.", "bad");
+    cluster.unreachable = true;
     const others = (cluster.view?.members || []).filter((member) => member.id !== cluster.view.asked && member.client_urls[0]);
-    clearTimeout(saidTimer);
-    $("notice").replaceChildren(h("p", { class: "bad" }, "The member that serves this page does not answer. Trying again. ", others.length ? "The others: " : "",
+    clearTimeout(noticeTimer);
+    $("notice").replaceChildren(h("p", { class: "bad" }, "The member that serves this page is unreachable. Retrying. ", others.length ? "Other members: " : "",
       others.map((member) => h("a", { href: `${member.client_urls[0]}/ui`, rel: "noreferrer" }, member.name || member.id))));
   }
 }
-async function keepLooking() {
+async function pollForever() {
   for (;;) {
-    if (!document.hidden) await look();
-    await new Promise((resolve) => setTimeout(resolve, LOOK_SECONDS * 1000));
+    if (!document.hidden) await poll();
+    await new Promise((resolve) => setTimeout(resolve, POLL_SECONDS * 1000));
   }
 }
 
-// -- the frame ----------------------------------------------------------------------------------------------
+// -- controls -----------------------------------------------------------------------------------------------
 
 const isDark = () => (document.documentElement.dataset.theme || (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light")) === "dark";
 
 function controls() {
-  const theme = h("button", { class: "icon", id: "theme", "aria-label": "Light or dark", title: "Light or dark", onclick: () => { document.documentElement.dataset.theme = isDark() ? "light" : "dark"; matchTheme(); } }, "◐");
-  const writes = h("label", { class: "switch", title: "Nothing can be changed from here until this is on" }, h("input", { type: "checkbox", id: "writes", role: "switch", checked: page.writes, onchange: (event) => {
+  const theme = h("button", { class: "icon", id: "theme", "aria-label": "Toggle light or dark theme", title: "Toggle light or dark theme", onclick: () => { document.documentElement.dataset.theme = isDark() ? "light" : "dark"; matchTheme(); } }, "◐");
+  const writes = h("label", { class: "switch", title: "The console is read-only until this is enabled" }, h("input", { type: "checkbox", id: "writes", role: "switch", checked: page.writes, onchange: (event) => {
     page.writes = event.target.checked;
     document.body.classList.toggle("writing", page.writes);
     if (page.name === "keys") open(); else draw();
@@ -118,10 +118,10 @@ function controls() {
 
 $("tabs").replaceChildren(...Object.entries(VIEWS).map(([name, view]) => h("a", { href: `#${name}` }, view.name)));
 addEventListener("hashchange", open);
-// Watches hold connections, of which a browser has six for each member: who does not look gives them back.
+// Each watch uses one of the browser's 6 connections per host, so a hidden tab releases its watches.
 document.addEventListener("visibilitychange", () => {
   if (page.name !== "keys") return;
-  if (document.hidden) { page.ended.abort(); looked.watch?.abort(); } else open();
+  if (document.hidden) { page.ended.abort(); currentKey.watch?.abort(); } else open();
 });
 document.addEventListener("keydown", (event) => {
   if (event.target.matches("input, textarea, select") || event.ctrlKey || event.metaKey || event.altKey || $("dialog").open) return;
@@ -130,4 +130,4 @@ document.addEventListener("keydown", (event) => {
   if (event.key === "/" && page.name === "keys") { event.preventDefault(); $("goto").focus(); }
 });
 controls();
-keepLooking();
+pollForever();

@@ -1,9 +1,9 @@
-// Elements, calls to the member that served this page, and bytes as people read them.
+// Shared helpers: DOM construction, API requests to the serving member, formatting and dialogs.
 
 const NONCE = document.currentScript.nonce;
 const $ = (id) => document.getElementById(id);
 
-/** An element: properties, on-handlers, data and aria attributes; children are elements or text, never markup. */
+/** Create an element with attributes and event handlers. Children are elements or text, never markup. */
 function h(tag, properties = {}, ...children) {
   const made = document.createElement(tag);
   for (const [name, value] of Object.entries(properties)) {
@@ -19,8 +19,8 @@ function h(tag, properties = {}, ...children) {
 
 // -- calls ------------------------------------------------------------------------------------------
 
-/** What a member refuses, with gRPC's code. */
-class Refusal extends Error {
+/** An error response with its gRPC status code. */
+class RpcError extends Error {
   constructor(code, message) { super(message.replace(/^etcdserver: /, "")); this.code = code; }
 }
 const UNAUTHENTICATED = 16, DENIED = 7;
@@ -30,21 +30,21 @@ function headers() {
   return { "Content-Type": "application/json", "X-Tercet-Console": "1", ...(session.token ? { Authorization: session.token } : {}) };
 }
 
-async function ask(path, body, method = "POST") {
-  const answer = await fetch(path, { method, headers: headers(), body, cache: "no-store", signal: AbortSignal.timeout(15000) });
-  const found = await answer.json();
-  if (!answer.ok) throw new Refusal(found.code, found.message || found.error || answer.statusText);
+async function fetchJson(path, body, method = "POST") {
+  const response = await fetch(path, { method, headers: headers(), body, cache: "no-store", signal: AbortSignal.timeout(15000) });
+  const found = await response.json();
+  if (!response.ok) throw new RpcError(found.code, found.message || found.error || response.statusText);
   return found;
 }
 
-/** A call of the JSON gateway. */
-const call = (path, request = {}) => ask(`/v3/${path}`, JSON.stringify(request));
+/** Call a unary method of the JSON gateway. */
+const call = (path, request = {}) => fetchJson(`/v3/${path}`, JSON.stringify(request));
 
-/** The results of a streaming call, one by one, until `signal` ends it. */
+/** Yield the results of a streaming call until `signal` aborts it. */
 async function* stream(path, request, signal) {
-  const answer = await fetch(`/v3/${path}`, { method: "POST", headers: headers(), body: JSON.stringify(request), signal });
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-  const parts = []; // a line of many megabytes comes in many pieces: join them once
+  const response = await fetch(`/v3/${path}`, { method: "POST", headers: headers(), body: JSON.stringify(request), signal });
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  const parts = []; // a large line arrives in many chunks; join them only once
   for (;;) {
     const { value, done } = await reader.read();
     if (done) return;
@@ -55,13 +55,13 @@ async function* stream(path, request, signal) {
       parts.push(next);
       if (!line) continue;
       const found = JSON.parse(line);
-      if (found.error) throw new Refusal(found.error.grpc_code ?? found.code, found.error.message || found.message);
+      if (found.error) throw new RpcError(found.error.grpc_code ?? found.code, found.error.message || found.message);
       yield found.result;
     }
   }
 }
 
-// -- bytes: strings of one character a byte, as atob gives them ---------------------------------------
+// -- bytes: binary strings, one character per byte, as from atob ---------------------------------------
 
 const bytesOf = (base64) => atob(base64 || "");
 const base64Of = (bytes) => btoa(bytes);
@@ -73,20 +73,20 @@ function binaryOf(array) {
 }
 const encodeText = (text) => binaryOf(new TextEncoder().encode(text));
 
-/** The text that bytes spell, or null when they are no text. */
+/** Decode bytes as UTF-8 text, or return null for binary data. */
 function textOf(bytes) {
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(arrayOf(bytes));
     return /[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text) ? null : text;
   } catch { return null; }
 }
-/** A key as a person can read and tell it: what does not print is written as \x. */
+/** Format a key for display. Unprintable bytes are escaped as \x. */
 function nameOf(bytes) {
   const text = textOf(bytes);
   const plain = text ?? bytes.replace(/[^\x20-\x7e]/g, (one) => `\\x${one.charCodeAt(0).toString(16).padStart(2, "0")}`);
   return plain.replace(/[\n\r\t\u200e\u200f\u202a-\u202e\u2066-\u2069]/g, (one) => `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }
-/** The end of the range of all keys that begin so; "\0": to the last key. */
+/** Return the range end for a prefix; "\0" means unbounded. */
 function endOfPrefix(prefix) {
   for (let at = prefix.length - 1; at >= 0; at--) {
     const code = prefix.charCodeAt(at);
@@ -114,14 +114,14 @@ function duration(seconds) {
 }
 const plural = (number, one, many = `${one}s`) => `${count(number)} ${Number(number) === 1 ? one : many}`;
 
-// -- asking the person ----------------------------------------------------------------------------------
+// -- dialogs, notices ----------------------------------------------------------------------------------
 
-/** A dialog with a form; the values by name, or null when it was left. */
+/** Show a form dialog. Resolve to its values by name, or to null if it is cancelled. */
 function dialog(title, content, accept, { typed = "", danger = false } = {}) {
   const box = $("dialog");
   const go = h("button", { type: "submit", class: danger ? "danger" : "main", disabled: Boolean(typed) }, accept);
   const proof = typed && [
-    h("label", {}, "This cannot be undone. Type ", h("b", { class: "mono" }, typed), " to go on:",
+    h("label", {}, "This cannot be undone. Type ", h("b", { class: "mono" }, typed), " to confirm:",
       h("input", { name: "typed", autocomplete: "off", spellcheck: "false", oninput: (event) => { go.disabled = event.target.value !== typed; } })),
   ];
   const form = h("form", { method: "dialog" }, h("h2", {}, title), ...[content].flat(), proof || null,
@@ -135,19 +135,19 @@ function dialog(title, content, accept, { typed = "", danger = false } = {}) {
   });
 }
 
-/** Carry out what somebody asked for; what goes wrong is said and nothing else happens. */
-async function attempt(doing, act) {
+/** Run a user action and show its success or error as a notice. */
+async function attempt(action, act) {
   try {
     await act();
-    say(doing, "good");
-  } catch (problem) {
-    say(`${doing}: ${problem.message}`, "bad");
+    showNotice(`${action} succeeded.`, "good");
+  } catch (error) {
+    showNotice(`${action} failed: ${error.message}`, "bad");
   }
 }
 
-let saidTimer = 0;
-function say(text, kind = "") {
+let noticeTimer = 0;
+function showNotice(text, kind = "") {
   $("notice").replaceChildren(text ? h("p", { class: kind }, text) : "");
-  clearTimeout(saidTimer);
-  saidTimer = setTimeout(() => $("notice").replaceChildren(), 6000);
+  clearTimeout(noticeTimer);
+  noticeTimer = setTimeout(() => $("notice").replaceChildren(), 6000);
 }

@@ -1,4 +1,4 @@
-"""``tercet cluster`` before anything runs."""
+"""Tests of the port check of ``tercet cluster``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from tercet.net.cli.cluster.commands import cluster
 
 
-def test_who_has_a_port_is_named(tmp_path: Path) -> None:
+def test_port_in_use_is_reported_before_data_is_created(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -20,5 +20,5 @@ def test_who_has_a_port_is_named(tmp_path: Path) -> None:
             cluster, ["--port", str(port), "--port-step", "2", "--data-dir", str(data)]
         )
     assert found.exit_code == 1
-    assert str(port) in found.output and "listens there: stop it" in found.output
+    assert str(port) in found.output and "is listening on it: stop it" in found.output
     assert not data.exists()

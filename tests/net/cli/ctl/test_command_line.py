@@ -1,4 +1,4 @@
-"""From words to a command: what is found, what flags mean, and what is said when there is nothing to find."""
+"""Tests of tercetctl's command lookup, flag parsing, environment variables and usage errors."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(capfd: pytest.CaptureFixture[str], *words: str, env: Mapping[str, str] =
     return status, out, err
 
 
-def test_flags_come_in_every_spelling_and_anywhere() -> None:
+def test_flags_parse_in_any_syntax_and_position() -> None:
     words = ["a", "--limit=3", "-p", "b", "--write-out", "json", "--timeout=1m", "--", "-x"]
     parsed = parse_flags(FLAGS, words)
     assert parsed.arguments == ["a", "b", "-x"]
@@ -67,13 +67,13 @@ def test_flags_come_in_every_spelling_and_anywhere() -> None:
         ),
     ],
 )
-def test_wrong_flags_are_told_in_the_words_users_know(words: list[str], problem: str) -> None:
+def test_invalid_flags_raise_pflag_messages(words: list[str], problem: str) -> None:
     with pytest.raises(FlagError) as caught:
         parse_flags(FLAGS, words)
     assert str(caught.value) == problem
 
 
-def test_a_command_is_found_behind_and_between_flags() -> None:
+def test_command_is_found_among_flags() -> None:
     path, rest = find(ETCDCTL, ["--endpoints", "x", "member", "-w", "json", "list", "y"])
     assert [command.name for command in path] == ["etcdctl", "member", "list"]
     assert rest == ["--endpoints", "x", "-w", "json", "y"]
@@ -83,7 +83,7 @@ def test_a_command_is_found_behind_and_between_flags() -> None:
     assert path[-1].name == "compaction"
 
 
-def test_an_unknown_flag_takes_the_next_word_with_it() -> None:
+def test_unknown_flag_consumes_next_argument() -> None:
     with pytest.raises(UnknownCommand) as caught:
         find(ETCDCTL, ["--frob", "get", "x"])
     assert str(caught.value) == 'unknown command "x" for "etcdctl"\n\nDid you mean this?\n\ttxn\n'
@@ -95,7 +95,7 @@ def test_an_unknown_command_is_quoted() -> None:
     assert str(caught.value) == 'unknown command "b\\xff\\n" for "etcdctl"'
 
 
-def test_what_is_no_flag_takes_no_value_with_it() -> None:
+def test_non_flag_argument_consumes_no_value() -> None:
     for words in (["-", "get", "x"], ["-=", "get", "x"], ["--a=b", "get", "x"]):
         path, rest = find(ETCDCTL, words)
         assert ([command.name for command in path], rest) == (["etcdctl", "get"], [words[0], "x"])
@@ -106,31 +106,31 @@ def test_what_is_no_flag_takes_no_value_with_it() -> None:
     [(["--help"], True), (["-h"], True), (["--help=false"], False), (["-h", "--help=0"], False),
      (["-ph"], True), (["x", "--", "--help"], False)],
 )  # fmt: skip
-def test_help_is_asked_for_as_by_any_flag(words: list[str], wanted: bool) -> None:
+def test_help_is_parsed_like_any_boolean_flag(words: list[str], wanted: bool) -> None:
     parsed = parse_flags(FLAGS, words)
     assert parsed.help is wanted
     assert "help" not in parsed.given
 
 
 @pytest.mark.parametrize("words", [["--help", "--nope"], ["--help=x"], ["-hw"], ["--help", "--limit=x"]])
-def test_wrong_flags_are_told_even_to_who_asks_for_help(words: list[str]) -> None:
+def test_invalid_flags_fail_even_with_help(words: list[str]) -> None:
     with pytest.raises(FlagError):
         parse_flags(FLAGS, words)
 
 
-def test_suggestions_are_near_or_begin_alike() -> None:
+def test_suggestions_match_by_distance_or_prefix() -> None:
     assert suggestions(ETCDCTL.root, "putt") == ["put", "auth"]
     assert suggestions(ETCDCTL.root, "frobnicate") == []
     assert "snapshot" in suggestions(ETCDCTL.root, "snap")
 
 
-def test_an_unknown_command_is_told_twice_and_fails(capfd: pytest.CaptureFixture[str]) -> None:
+def test_unknown_command_prints_error_twice_and_fails(capfd: pytest.CaptureFixture[str]) -> None:
     problem = 'Error: unknown command "frobnicate" for "etcdctl"\n'
     expected = f"{problem}Run 'etcdctl --help' for usage.\n{problem}"
     assert run(capfd, "frobnicate") == (1, "", expected)
 
 
-def test_a_wrong_flag_shows_the_usage_on_standard_output(capfd: pytest.CaptureFixture[str]) -> None:
+def test_invalid_flag_prints_usage_to_stdout(capfd: pytest.CaptureFixture[str]) -> None:
     status, out, err = run(capfd, "put", "k", "--nope")
     assert status == 1
     assert out.startswith("NAME:\n\tput - Puts the given key into the store\n\nUSAGE:\n\tetcdctl put ")
@@ -145,7 +145,7 @@ def test_a_group_shows_its_commands(words: list[str], capfd: pytest.CaptureFixtu
     assert "GLOBAL OPTIONS:\n" in out
 
 
-def test_columns_are_as_wide_as_their_neighbours() -> None:
+def test_align_pads_adjacent_cells_to_same_width() -> None:
     assert align("a\tb\nlonger than\tc\n\nx\ty\n") == "a\t\tb\nlonger than\tc\n\nx\ty\n"
     assert align("12345678\tx\n") == "12345678\tx\n"
     assert align("\tindented\n") == "\tindented\n"
@@ -211,13 +211,13 @@ def test_hidden_flags_work_but_are_not_shown(capfd: pytest.CaptureFixture[str]) 
         (["snapshot", "status", "/no/such.db"], 1, "stat /no/such.db: no such file or directory"),
     ],
 )  # fmt: skip
-def test_wrong_arguments_have_their_text_and_status(
+def test_invalid_arguments_give_etcdctl_message_and_status(
     words: list[str], status: int, problem: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(capfd, *words) == (status, "", f"Error: {problem}\n")
 
 
-def test_a_flag_and_its_variable_contradict_each_other(capfd: pytest.CaptureFixture[str]) -> None:
+def test_flag_and_its_variable_conflict(capfd: pytest.CaptureFixture[str]) -> None:
     env = {"ETCDCTL_ENDPOINTS": "127.0.0.1:1"}
     status, out, err = run(capfd, "--endpoints", "127.0.0.1:1", "get", "x", env=env)
     assert (status, out) == (1, "")
@@ -227,7 +227,7 @@ def test_a_flag_and_its_variable_contradict_each_other(capfd: pytest.CaptureFixt
     )
 
 
-def test_an_unknown_variable_is_warned_of_and_a_known_one_is_used(capfd: pytest.CaptureFixture[str]) -> None:
+def test_unknown_variable_warns_and_known_one_applies(capfd: pytest.CaptureFixture[str]) -> None:
     env = {"ETCDCTL_FOO": "1", "ETCDCTL_WRITE_OUT": "yaml", "ETCDCTL_API": "3"}
     status, _, err = run(capfd, "get", "x", env=env)
     assert status == 4
@@ -250,7 +250,7 @@ def warned(text: str) -> str:
         (("get", "x"), {"ETCDCTL_B": "1", "ETCDCTL_A": "2", "ETCDCTLX": "3"}, ["ETCDCTL_B=1", "ETCDCTL_A=2"]),
     ],
 )
-def test_variables_that_name_no_flag_of_the_command_are_warned_of(
+def test_variables_for_other_commands_warn(
     words: tuple[str, ...], env: dict[str, str], warnings: list[str], capfd: pytest.CaptureFixture[str]
 ) -> None:
     status, _, err = run(capfd, *words, "-w=yaml", env=env)
@@ -260,14 +260,14 @@ def test_variables_that_name_no_flag_of_the_command_are_warned_of(
     assert all(line.endswith(warned(text)) for line, text in zip(told, warnings, strict=True))
 
 
-def test_a_flag_contradicts_its_variable_even_when_that_is_empty(capfd: pytest.CaptureFixture[str]) -> None:
+def test_flag_conflicts_with_empty_variable(capfd: pytest.CaptureFixture[str]) -> None:
     status, out, err = run(capfd, "get", "x", "--user=a:b", env={"ETCDCTL_USER": ""})
     assert (status, out) == (1, "")
     assert 'conflicting environment variable "ETCDCTL_USER"' in err
 
 
 def reached(*words: str, env: Mapping[str, str] = {}) -> Settings:
-    """How a command line would reach the cluster."""
+    """Return the connection settings of a command line."""
     path, rest = find(ETCDCTL, words)
     return Context(ETCDCTL, path, parse_flags(all_flags(ETCDCTL, path), rest), env, list(words)).settings()
 
@@ -275,26 +275,24 @@ def reached(*words: str, env: Mapping[str, str] = {}) -> Settings:
 @pytest.mark.parametrize(
     ("flag", "time", "answer"),
     [
-        ("--keepalive-time=2s", 10.0, 6.0),  # etcd hangs up on who asks more often
+        ("--keepalive-time=2s", 10.0, 6.0),  # etcd disconnects clients that ping too often
         ("--keepalive-time=30s", 30.0, 6.0),
         ("--keepalive-time=0s", math.inf, 6.0),
         ("--keepalive-timeout=0s", 10.0, 20.0),
     ],
 )
-def test_a_silent_server_is_asked_for_signs_of_life_as_seldom_as_grpc_asks(
-    flag: str, time: float, answer: float
-) -> None:
+def test_keepalive_settings_are_clamped_like_grpc(flag: str, time: float, answer: float) -> None:
     found = reached("get", "x", flag)
     assert (found.keepalive_time, found.keepalive_timeout) == (time, answer)
 
 
-def test_what_is_no_boolean_in_a_variable_means_no() -> None:
+def test_invalid_boolean_variable_means_false() -> None:
     assert reached("get", "x").tls is None
     assert reached("get", "x", env={"ETCDCTL_INSECURE_TRANSPORT": "maybe"}).tls is not None
     assert reached("get", "x", env={"ETCDCTL_COMMAND_TIMEOUT": "maybe"}).command_timeout == 5.0
 
 
-def test_other_versions_of_the_api_are_refused(capfd: pytest.CaptureFixture[str]) -> None:
+def test_unsupported_api_version_is_rejected(capfd: pytest.CaptureFixture[str]) -> None:
     assert run(capfd, "get", "x", env={"ETCDCTL_API": "2"}) == (1, "", "unsupported API version 2\n")
 
 
@@ -318,7 +316,7 @@ def test_a_completion_script_names_both_programs(shell: str, capfd: pytest.Captu
     assert "tercetctl" in out
 
 
-def test_debug_tells_every_global_flag_but_no_password(capfd: pytest.CaptureFixture[str]) -> None:
+def test_debug_prints_global_flags_without_passwords(capfd: pytest.CaptureFixture[str]) -> None:
     words = ("--debug", "--user=joe:s3cret", "--endpoints=127.0.0.1:1", "--command-timeout=10ms", "get", "a")
     status, _, err = run(capfd, *words, env={"ETCDCTL_DIAL_TIMEOUT": "90s", "ETCDCTL_PASSWORD": "s3cret"})
     lines = err.splitlines()

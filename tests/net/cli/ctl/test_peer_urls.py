@@ -1,4 +1,4 @@
-"""What is and what is not the URL of a peer."""
+"""Tests of peer URL validation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tercet.net.cli.ctl.peer_urls import check_peer_urls
     ["http://h:1", "HTTPS://h:1", " http://h:7 ", "unix://a:1", "http://[::1]:1", "http://:1", "http://h:",
      "http://h:99999", "http://user@h:1", "http://h:1?q", "http://h:1#f", "http://schlüssel:1"],
 )  # fmt: skip
-def test_what_etcdctl_sends_is_sent(url: str) -> None:
+def test_urls_accepted_by_etcdctl_are_accepted(url: str) -> None:
     check_peer_urls([url])
 
 
@@ -36,7 +36,7 @@ def test_what_etcdctl_sends_is_sent(url: str) -> None:
         ("http://h:1/", "URL must not contain a path: http://h:1/"),
     ],
 )
-def test_what_is_no_url_of_a_peer_is_told_and_not_sent(url: str, problem: str) -> None:
+def test_invalid_peer_url_is_rejected_with_etcdctl_message(url: str, problem: str) -> None:
     with pytest.raises(Failure) as caught:
         check_peer_urls(["http://fine:1", url])
     assert (caught.value.status, caught.value.text) == (ERROR, problem)

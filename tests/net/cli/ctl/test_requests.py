@@ -1,4 +1,4 @@
-"""What whole command lines ask for and say, against a server that writes requests down."""
+"""Tests of the requests and output of complete command lines, against a recording server."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.errors import Failure
 from tercet.net.cli.ctl.run import run_program
 
-from .test_unary import serving, settings
+from .test_blocking_client import serving, settings
 
 Asked = list[tuple[str, bytes]]
 
 
 class Desk:
-    """A server that says yes to everything, and what it was asked."""
+    """A server that records requests and returns empty responses."""
 
     def __init__(self, capfd: pytest.CaptureFixture[str]) -> None:
         self.asked: Asked = []
@@ -33,7 +33,7 @@ class Desk:
         return b""
 
     def run(self, *words: str, env: Mapping[str, str] = {}) -> tuple[int, str, str]:
-        """Run a command line; its status and both outputs."""
+        """Run a command line and return its status, stdout and stderr."""
         status = run_program(ETCDCTL, [*words, f"--endpoints={self.endpoint}"], env)
         return (status, *self._capfd.readouterr())
 
@@ -59,7 +59,7 @@ def desk(capfd: pytest.CaptureFixture[str]) -> Iterator[Desk]:
         (("", "c", "--prefix"), b"\0", b"\0"),
     ],
 )
-def test_a_permission_is_of_a_key_or_a_range_and_the_empty_key_is_the_first_one(
+def test_permission_arguments_map_to_key_range(
     desk: Desk, words: tuple[str, ...], key: bytes, end: bytes
 ) -> None:
     assert desk.run("role", "grant-permission", "r", "read", *words)[0] == 0
@@ -80,14 +80,14 @@ def test_a_permission_is_of_a_key_or_a_range_and_the_empty_key_is_the_first_one(
         (("a", "c", "--from-key"), "unexpected endkey argument with --from-key flag"),
     ],
 )
-def test_a_permission_that_contradicts_itself_is_not_asked_for(
+def test_conflicting_permission_flags_send_no_request(
     desk: Desk, words: tuple[str, ...], problem: str
 ) -> None:
     assert desk.run("role", "revoke-permission", "r", *words) == (128, "", f"Error: {problem}\n")
     assert desk.asked == []
 
 
-def test_a_variable_chooses_the_format_of_every_command(desk: Desk) -> None:
+def test_write_out_variable_applies_to_every_command(desk: Desk) -> None:
     answers = {
         words: desk.run(*words.split(), env={"ETCDCTL_WRITE_OUT": "json"})[:2]
         for words in ("user list", "role get r", "alarm disarm", "get a", "lease list", "member list")
@@ -103,25 +103,25 @@ def test_a_variable_chooses_the_format_of_every_command(desk: Desk) -> None:
         ("lease timetolive 1", 1), ("get a", 0), ("put a b", 0), ("member list", 0), ("auth enable", 0),
     ],
 )  # fmt: skip
-def test_only_some_commands_have_a_time_limit(desk: Desk, words: str, calls: int) -> None:
+def test_command_timeout_applies_only_to_some_commands(desk: Desk, words: str, calls: int) -> None:
     status, _, _ = desk.run(*words.split(), "--command-timeout=0s")
     assert (status, len(desk.asked)) == (0 if calls else 1, calls)
 
 
-def test_a_new_member_is_told_the_urls_that_were_typed(desk: Desk) -> None:
+def test_member_add_prints_peer_urls_as_given(desk: Desk) -> None:
     urls = "http://b:1,http://a:1"
     status, out, _ = desk.run("member", "add", "n", f"--peer-urls={urls}")
     assert status == 0
     assert f'ETCD_INITIAL_ADVERTISE_PEER_URLS="{urls}"\n' in out
 
 
-def test_nobody_logs_in_without_a_name_or_without_a_password(desk: Desk) -> None:
+def test_empty_user_or_password_skips_authentication(desk: Desk) -> None:
     for user in (":pw", "joe:"):
         assert desk.run("get", "a", f"--user={user}")[0] == 0
     assert [method for method, _ in desk.asked] == ["Range", "Range"]
 
 
-def test_members_are_listed_without_a_login(desk: Desk) -> None:
+def test_cluster_endpoints_are_listed_without_authentication(desk: Desk) -> None:
     assert desk.run("endpoint", "health", "--cluster", "--user=joe:pw") == (0, "", "")
     assert [method for method, _ in desk.asked] == ["MemberList"]
 
@@ -144,14 +144,14 @@ def test_members_are_listed_without_a_login(desk: Desk) -> None:
         ("lease timetolive x -w yaml", 4, "unsupported output format"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_told_in_etcdctls_order(
+def test_errors_are_reported_in_etcdctl_order(
     words: str, status: int, problem: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run_program(ETCDCTL, [*words.split(), "--endpoints="], {}) == status
     assert capfd.readouterr() == ("", f"Error: {problem}\n")
 
 
-def test_keep_alive_gives_a_lease_up_when_no_server_ever_answers(
+def test_keep_alive_reports_expiry_when_no_server_responds(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lease_keep_alive, "FIRST_SECONDS", 0.0)
@@ -162,7 +162,7 @@ def test_keep_alive_gives_a_lease_up_when_no_server_ever_answers(
     assert capfd.readouterr() == ("", "")
 
 
-def test_a_snapshot_has_a_time_limit_only_when_one_is_given(
+def test_snapshot_save_honors_explicit_command_timeout(
     capfd: pytest.CaptureFixture[str], tmp_path: object
 ) -> None:
     path = f"{tmp_path}/copy.db"
@@ -171,7 +171,7 @@ def test_a_snapshot_has_a_time_limit_only_when_one_is_given(
         assert capfd.readouterr().err.splitlines()[-1] == "Error: context deadline exceeded"
 
 
-def test_a_member_that_does_not_tell_its_memory_fails_the_check(capfd: pytest.CaptureFixture[str]) -> None:
+def test_datascale_fails_without_memory_metric(capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(Failure) as failed:
         _memory(settings("127.0.0.1:1"), "before")
     assert (failed.value.status, failed.value.text) == (1, "")
@@ -181,7 +181,7 @@ def test_a_member_that_does_not_tell_its_memory_fails_the_check(capfd: pytest.Ca
 
 
 def names(**records: tuple[str, int]) -> Callable[[str], tuple[tuple[str, int], ...]]:
-    """A look-up of SRV records; those of ``_etcd-client._tcp.a.example`` are called ``client``."""
+    """Return a fake SRV lookup; the keyword ``client`` sets ``_etcd-client._tcp.a.example``."""
 
     def look_up(name: str) -> tuple[tuple[str, int], ...]:
         service = name.removeprefix("_etcd-").removesuffix("._tcp.a.example")
@@ -192,7 +192,7 @@ def names(**records: tuple[str, int]) -> Callable[[str], tuple[tuple[str, int], 
     return look_up
 
 
-def test_a_domain_without_records_is_told(
+def test_discovery_domain_without_records_fails(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connect, "lookup_services", names())
@@ -202,19 +202,17 @@ def test_a_domain_without_records_is_told(
     assert capfd.readouterr() == ("", f"Error: {problem}\n")
 
 
-def test_discovered_endpoints_without_tls_are_left_out_when_they_are_not_accepted(
+def test_insecure_discovered_endpoints_are_skipped_when_disallowed(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connect, "lookup_services", names(client=("h", 1)))
     words = ("get", "a", "-d", "a.example", "--insecure-discovery=false", "--command-timeout=100ms")
-    status, _, err = desk.run(*words)  # of the endpoints that are left none speaks TLS
+    status, _, err = desk.run(*words)  # the remaining endpoint does not use TLS
     assert (status, desk.asked) == (1, [])
     assert err.startswith('ignoring discovered insecure endpoint "http://h:1"\n')
 
 
-def test_discovered_endpoints_come_before_those_that_were_named(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_discovered_endpoints_override_endpoints_flag(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     host, _, port = desk.endpoint.rpartition(":")
     monkeypatch.setattr(connect, "lookup_services", names(client=(host, int(port))))
     assert run_program(ETCDCTL, ["get", "a", "-d", "a.example", "--endpoints=127.0.0.1:1"], {}) == 0

@@ -1,4 +1,4 @@
-"""Snapshot commands on files and directories that are not what they should be."""
+"""Tests of the snapshot commands with invalid files, directories and flags."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tercet.net.cli.ctl.run import run_program
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty folder with a file without sense and a folder in it; the current one."""
+    """Change to a new directory that holds a garbage file and a subdirectory."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "junk").write_bytes(b"junk" * 3000)
     (tmp_path / "folder").mkdir()
@@ -51,17 +51,17 @@ NO_SCHEME = "URL scheme must be http, https, unix, or unixs: "
          f"initial cluster {LOCAL},{LOCAL} has duplicate url"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_used_is_told_and_nothing_is_made(
+def test_invalid_snapshot_input_fails_and_creates_nothing(
     here: Path, words: str, problem: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run_program(ETCDCTL, ["snapshot", *words.split()], {}) == 1
     told = [line for line in capfd.readouterr().err.splitlines() if not line.startswith("{")]
     assert told == [f"Error: {problem}"]
-    if "skip" not in words:  # which is about to be restored when it turns out to be none
+    if "skip" not in words:  # with --skip-hash-check, the restore starts before it fails
         assert sorted(path.name for path in here.iterdir()) == ["folder", "junk"]
 
 
-def test_a_folder_is_not_replaced_by_a_file(here: Path) -> None:
+def test_part_file_does_not_replace_directory(here: Path) -> None:
     file = PartFile("folder")
     with pytest.raises(Failure) as failed:
         file.finish()

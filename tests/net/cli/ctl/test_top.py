@@ -1,4 +1,4 @@
-"""``tercet top``: what a look at the cluster says."""
+"""Tests of the output of ``tercet top``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tercet.net.cli.ctl.top import ClusterStatus, Watcher, picture
 
 def shown(look: ClusterStatus) -> list[str]:
     out = StringIO()
-    Console(file=out, width=120, color_system=None).print(picture(look))  # whatever FORCE_COLOR says
+    Console(file=out, width=120, color_system=None).print(picture(look))  # overrides FORCE_COLOR
     return [" ".join(line.split()) for line in out.getvalue().splitlines() if line.strip()]
 
 
@@ -28,11 +28,11 @@ def status(applied: int = 90, errors: tuple[str, ...] = ()) -> rpc.StatusRespons
     )  # fmt: skip
 
 
-def test_it_says_who_leads_who_is_behind_and_who_is_silent() -> None:
+def test_top_shows_leader_lagging_and_unreachable_members() -> None:
     members = (member(1), member(2), member(3), member(4, isLearner=True))
     look = ClusterStatus(members, {1: status(5000), 2: status(4990), 4: status(9)}, writes=12.4)
     assert shown(look) == [
-        "1 of 3 members is missing: the next loss stops all writes. 12 writes/s",
+        "Degraded: 2 of 3 voters up; the next failure loses quorum. 12 writes/s",
         "member role log term database version client",
         "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
         "n2 follower 4,990 3 2.1 MB 3.4.35 http://10.0.0.2:2379",
@@ -41,20 +41,22 @@ def test_it_says_who_leads_who_is_behind_and_who_is_silent() -> None:
     ]
 
 
-def test_an_alarm_is_told_before_all_else_and_beside_the_member_that_raised_it() -> None:
-    full = status(5000, ("memberID:2 alarm:NOSPACE ",))  # every member tells every alarm
+def test_top_shows_alarm_in_summary_and_on_its_member() -> None:
+    full = status(5000, ("memberID:2 alarm:NOSPACE ",))  # every member reports every alarm
     assert shown(ClusterStatus((member(1), member(2)), {1: full, 2: full})) == [
-        "Writes have stopped until the alarm NOSPACE is mended and disarmed.",
+        "Writes are blocked by alarm NOSPACE: fix the cause and disarm it.",
         "member role log term database version client",
         "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
         "n2 follower 5,000 3 2.1 MB NOSPACE 3.4.35 http://10.0.0.2:2379",
     ]
 
 
-def test_it_says_when_nobody_answers() -> None:
-    assert shown(ClusterStatus((), trouble="connection refused")) == ["Nobody answers: connection refused"]
+def test_top_reports_unreachable_cluster() -> None:
+    assert shown(ClusterStatus((), trouble="connection refused")) == [
+        "Cluster unreachable: connection refused"
+    ]
 
 
-def test_it_says_where_nobody_answers_and_why() -> None:
+def test_poll_reports_dial_error_per_endpoint() -> None:
     nobody = Watcher(Settings(("127.0.0.1:1",), 0.3, None, None)).look()
     assert "127.0.0.1:1: connection refused" in nobody.trouble

@@ -1,4 +1,4 @@
-"""The client library against unmodified members in a simulated world."""
+"""``RpcClient`` against unmodified members in a simulated world."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def with_client(test: Test, size: int = 1, seed: int = 3, options: Mapping[str, 
     assert [failure for failure in sim.failures if failure[1] in cluster.names] == []
 
 
-def test_put_get_and_delete_answer_with_etcds_records() -> None:
+def test_put_get_and_delete_return_etcd_records() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         first = await client.put(b"a", b"1")
         second = await client.put(b"a", b"2", prev_kv=True)
@@ -71,7 +71,7 @@ def test_put_get_and_delete_answer_with_etcds_records() -> None:
     with_client(test)
 
 
-def test_a_call_begins_with_another_endpoint_when_time_ran_out_at_one_that_is_silent() -> None:
+def test_call_starts_at_the_next_endpoint_after_a_dial_timeout() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         await client.put(b"a", b"1")
         sim.crash("n1")
@@ -84,7 +84,7 @@ def test_a_call_begins_with_another_endpoint_when_time_ran_out_at_one_that_is_si
     with_client(test, size=3)
 
 
-def test_a_transaction_takes_one_branch_and_answers_each_operation() -> None:
+def test_txn_runs_one_branch_and_returns_each_result() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         inner = Txn(compares=(Compare.version(b"none", "=", 0),), success=(Put(b"c", b"3"),))
         await client.put(b"b", b"y")
@@ -102,7 +102,7 @@ def test_a_transaction_takes_one_branch_and_answers_each_operation() -> None:
     with_client(test)
 
 
-def test_a_refusal_is_definite_and_carries_etcds_code_and_text() -> None:
+def test_rejection_is_definite_and_has_etcd_code_and_message() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         with pytest.raises(Rejected) as refused:
             await client.put(b"", b"x")
@@ -118,7 +118,7 @@ def test_a_refusal_is_definite_and_carries_etcds_code_and_text() -> None:
     with_client(test)
 
 
-def test_messages_larger_than_every_window_pass_in_both_directions() -> None:
+def test_messages_larger_than_the_windows_pass_in_both_directions() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with trio.open_nursery() as nursery:
             for number in range(6):
@@ -141,7 +141,7 @@ def test_many_tasks_share_one_connection() -> None:
     with_client(test)
 
 
-def test_without_any_reachable_endpoint_a_write_is_definitely_not_done() -> None:
+def test_write_without_a_reachable_endpoint_raises_unreachable() -> None:
     async def main(world: World) -> None:
         async with open_client(world, ("http://127.0.0.1:1",), request_timeout=1.0) as client:
             with pytest.raises(Unreachable):
@@ -150,7 +150,7 @@ def test_without_any_reachable_endpoint_a_write_is_definitely_not_done() -> None
     run_in_world(main)
 
 
-def test_a_write_whose_member_dies_has_an_unknown_outcome_and_a_read_is_tried_elsewhere() -> None:
+def test_member_crash_makes_a_write_unknown_and_a_read_fail_over() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         answered = (await client.put(b"a", b"0")).header.member_id
         (member,) = (found.name for found in await client.members() if found.id == answered)
@@ -164,7 +164,7 @@ def test_a_write_whose_member_dies_has_an_unknown_outcome_and_a_read_is_tried_el
                 outcomes.append("unknown")
 
         for link in sim.network.links(["n1", "n2", "n3"], ["client"]):
-            link.cut += 1  # requests arrive, answers do not
+            link.cut += 1  # requests arrive, responses do not
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
             await sim.sleep(1.0)
@@ -177,7 +177,7 @@ def test_a_write_whose_member_dies_has_an_unknown_outcome_and_a_read_is_tried_el
     with_client(test, size=3)
 
 
-def test_a_watch_tells_every_event_once_and_in_order_over_crashes_of_its_members() -> None:
+def test_watch_delivers_each_event_once_in_order_across_reconnects() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         seen: list[int] = []
         written: list[int] = []
@@ -209,8 +209,8 @@ def test_a_watch_tells_every_event_once_and_in_order_over_crashes_of_its_members
     with_client(test, size=3)
 
 
-def test_who_gives_up_waiting_while_a_watch_begins_anew_misses_nothing() -> None:
-    """What says that it has begun is no word of how far it is."""
+def test_receive_cancelled_during_a_reconnect_loses_no_event() -> None:
+    """The revision in a "created" response must not be taken for a progress notification."""
 
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with cluster.client("watcher") as other, other.watch(b"a") as watcher:
@@ -226,7 +226,7 @@ def test_who_gives_up_waiting_while_a_watch_begins_anew_misses_nothing() -> None
     with_client(test)
 
 
-def test_a_watch_from_the_past_begins_there_and_one_from_compacted_revisions_says_so() -> None:
+def test_watch_starts_at_an_old_revision_unless_it_is_compacted() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         for number in range(5):
             await client.put(b"a", b"%d" % number)
@@ -247,14 +247,14 @@ def test_a_watch_from_the_past_begins_there_and_one_from_compacted_revisions_say
     with_client(test)
 
 
-def test_who_reads_a_watch_slowly_is_sent_little_more_than_a_window_and_misses_nothing() -> None:
+def test_slow_watcher_buffers_about_one_window_and_loses_nothing() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with client.watch(b"a") as watcher:
             for number in range(20):
                 await client.put(b"a", b"%d" % number + bytes(300_000))
             await sim.world_for("client").clock.sleep(1.0)
             assert watcher._call is not None
-            assert 0 < watcher._call.unread <= STREAM_WINDOW + 301_000  # a window, and one message
+            assert 0 < watcher._call.unread <= STREAM_WINDOW + 301_000  # one window plus one message
             told: list[bytes] = []
             while len(told) < 20:
                 told += [event.kv.value.rstrip(b"\0") for event in (await watcher.receive()).events]
@@ -263,7 +263,7 @@ def test_who_reads_a_watch_slowly_is_sent_little_more_than_a_window_and_misses_n
     with_client(test)
 
 
-def test_there_may_be_more_watches_than_a_connection_takes() -> None:
+def test_watches_beyond_the_stream_limit_use_another_connection() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         told: list[int] = []
 
@@ -282,7 +282,7 @@ def test_there_may_be_more_watches_than_a_connection_takes() -> None:
     with_client(test, options={"max_concurrent_streams": 4})
 
 
-def test_progress_is_told_on_request_without_events() -> None:
+def test_requested_progress_arrives_as_an_empty_batch() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         async with client.watch(b"a") as watcher:
             await client.put(b"other", b"x")
@@ -293,7 +293,7 @@ def test_progress_is_told_on_request_without_events() -> None:
     with_client(test)
 
 
-def test_a_lease_ends_with_its_keys_unless_it_is_kept_alive() -> None:
+def test_lease_and_its_keys_expire_unless_kept_alive() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         kept = await client.lease_grant(3)
         left = await client.lease_grant(3, lease_id=77)
@@ -317,7 +317,7 @@ def test_a_lease_ends_with_its_keys_unless_it_is_kept_alive() -> None:
 
 
 class _Overtaken:
-    """A connection whose server has changed its users between asking and doing, so many times."""
+    """A connection that fails the first ``times`` requests with a stale auth revision."""
 
     def __init__(self, times: int) -> None:
         self.times = times
@@ -332,7 +332,7 @@ class _Overtaken:
 
 
 @pytest.mark.parametrize(("times", "asked", "succeeds"), [(3, 4, True), (1000, 101, False)])
-def test_a_call_overtaken_by_changes_of_users_is_made_again(
+def test_call_with_a_stale_auth_revision_is_retried(
     monkeypatch: pytest.MonkeyPatch, times: int, asked: int, succeeds: bool
 ) -> None:
     server = _Overtaken(times)
@@ -355,7 +355,7 @@ def test_a_call_overtaken_by_changes_of_users_is_made_again(
 
 
 class _Reopened:
-    """A member that turned authentication off: it refuses tokens and has none to give."""
+    """A member with authentication disabled: it rejects tokens and issues none."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
@@ -370,7 +370,7 @@ class _Reopened:
         return b""
 
 
-def test_a_call_goes_on_without_its_token_when_authentication_was_turned_off(
+def test_call_drops_its_token_when_auth_is_disabled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     server = _Reopened()
@@ -388,7 +388,7 @@ def test_a_call_goes_on_without_its_token_when_authentication_was_turned_off(
     assert server.asked == ["Put", "Authenticate", "Put"]
 
 
-def test_status_names_the_leader_and_the_answering_member() -> None:
+def test_status_reports_the_leader_and_the_responding_member() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         await client.put(b"a", b"b")
         status = await client.status()
@@ -410,7 +410,7 @@ def test_status_names_the_leader_and_the_answering_member() -> None:
         (99, "no such code", RpcUnknown),
     ],
 )
-def test_a_status_says_whether_something_may_have_happened(
+def test_status_code_maps_to_a_definite_or_indefinite_error(
     code: int, text: str, kind: type[RpcError]
 ) -> None:
     assert type(rpc_error(code, text)) is kind
@@ -419,13 +419,13 @@ def test_a_status_says_whether_something_may_have_happened(
 @pytest.mark.parametrize(
     ("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0"), (b"ab", b"ac")]
 )
-def test_a_prefix_ends_before_the_next_one(prefix: bytes, end: bytes) -> None:
+def test_prefix_end_is_the_next_prefix(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end
 
 
-def test_a_client_needs_endpoints_and_a_timeout() -> None:
+def test_client_rejects_missing_or_invalid_endpoints() -> None:
     async def main(world: World) -> None:
-        with pytest.raises(ValueError, match="need endpoints"):
+        with pytest.raises(ValueError, match="expected at least one endpoint"):
             open_client(world, ())
         with pytest.raises(ValueError, match="need http://host:port"):
             open_client(world, ("nonsense",))
@@ -433,7 +433,7 @@ def test_a_client_needs_endpoints_and_a_timeout() -> None:
     run_in_world(main)
 
 
-def test_an_endpoint_that_takes_calls_and_says_nothing_costs_the_patience_not_the_timeout() -> None:
+def test_silent_endpoint_is_dropped_after_the_keepalive_timeout() -> None:
     sim = SimWorld(8, ())
     cluster = Cluster(sim, 1)
 
@@ -460,8 +460,8 @@ def test_an_endpoint_that_takes_calls_and_says_nothing_costs_the_patience_not_th
     sim.run(main)
 
 
-def test_a_call_that_takes_its_time_after_a_long_idleness_is_not_given_up() -> None:
-    """Nothing was heard while nothing was asked: that is no sign that the server is gone."""
+def test_slow_call_after_a_long_idle_period_is_not_dropped() -> None:
+    """Silence while no call was open must not count toward the keepalive timeout."""
 
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         clock = client.world.clock

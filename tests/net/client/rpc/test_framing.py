@@ -1,4 +1,4 @@
-"""The client's half of HTTP/2 against the ``h2`` library as a server, and against hostile bytes."""
+"""``ClientFraming`` against an ``h2`` server and against malformed input."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PATH = "/etcdserverpb.KV/Put"
 
 
 class Server:
-    """An ``h2`` server that echoes every stream it has read to its end, in trailers and all."""
+    """An ``h2`` server that echoes each complete request and sends trailers."""
 
     def __init__(self, window: int, frame_bytes: int) -> None:
         self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False))
@@ -68,7 +68,7 @@ class Server:
 
 
 class Client:
-    """Sends whole requests through the framing, and keeps what comes back by stream."""
+    """Sends requests through the framing and collects the responses by stream."""
 
     def __init__(self) -> None:
         self.framing = ClientFraming("host:1")
@@ -117,7 +117,7 @@ class Client:
     frame_bytes=st.sampled_from([16384, 1 << 17]),
     cut=st.sampled_from([1 << 20, 5000, 777]),
 )
-def test_every_request_is_echoed_whole_whatever_the_windows(
+def test_requests_are_echoed_completely_for_any_window_size(
     sizes: list[int], window: int, frame_bytes: int, cut: int
 ) -> None:
     server, client = Server(window, frame_bytes), Client()
@@ -144,7 +144,7 @@ def test_every_request_is_echoed_whole_whatever_the_windows(
 
 
 def answered() -> bytes:
-    """A valid session of the server's, to be damaged."""
+    """Return a valid server session to mutate."""
     server, client = Server(65535, 16384), Client()
     for size in (5, 300):
         client.request(bytes(size))
@@ -153,7 +153,7 @@ def answered() -> bytes:
     return server.h2.data_to_send()
 
 
-def test_damaged_sessions_raise_nothing_but_a_framing_error() -> None:
+def test_mutated_sessions_raise_only_framing_error() -> None:
     valid, chance = answered(), random.Random(5)
     broken = 0
     for _ in range(3000):
@@ -181,31 +181,34 @@ def frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (frame(0, 0, 1, bytes(16385)), "at most 16384"),
+        (frame(0, 0, 1, bytes(16385)), "exceeds the limit of 16384"),
         (frame(1, 0, 1, b"") + frame(0, 0, 1, b""), "interrupted"),
-        (frame(9, 4, 1, b""), "without its HEADERS"),
+        (frame(9, 4, 1, b""), "without a preceding HEADERS"),
         (frame(1, 0, 1, bytes(16000)) + frame(9, 0, 1, bytes(16000)) * 4, "too long"),
-        (frame(1, 4, 1, b"\xff\xff\xff"), "ends within"),
-        (frame(6, 0, 0, b"short"), "eight bytes"),
-        (frame(3, 0, 1, b""), "four bytes"),
-        (frame(7, 0, 0, b""), "eight bytes"),
-        (frame(5, 0, 1, b""), "pushes"),
-        (frame(4, 0, 0, b"12345"), "six bytes"),
+        (frame(1, 4, 1, b"\xff\xff\xff"), "truncated field"),
+        (frame(6, 0, 0, b"short"), "must be 8 bytes"),
+        (frame(3, 0, 1, b""), "must be 4 bytes"),
+        (frame(7, 0, 0, b""), "at least 8 bytes"),
+        (frame(5, 0, 1, b""), "PUSH_PROMISE"),
+        (frame(4, 0, 0, b"12345"), "multiple of 6 bytes"),
         (settings_frame(((4, 1 << 31),)), "initial window"),
         (settings_frame(((5, 1),)), "frame size"),
-        (window_frame(0, 0), "open the window"),
-        (frame(0, 8, 1, b"\xff12"), "more padding"),
-        (frame(0, 0, 1, bytes(16384)) * (CONNECTION_WINDOW // 16384 + 1), "beyond the connection's window"),
+        (window_frame(0, 0), "nonzero increment"),
+        (frame(0, 8, 1, b"\xff12"), "padding exceeds"),
+        (
+            frame(0, 0, 1, bytes(16384)) * (CONNECTION_WINDOW // 16384 + 1),
+            "exceeded the connection's flow-control window",
+        ),
     ],
 )
-def test_a_server_that_breaks_the_protocol_is_told_apart(data: bytes, reason: str) -> None:
+def test_each_protocol_violation_has_its_own_error(data: bytes, reason: str) -> None:
     client = Client()
     client.request(b"x")
     with pytest.raises(FramingError, match=reason):
         client.framing.receive(data)
 
 
-def test_windows_are_given_back_before_they_close() -> None:
+def test_stream_window_is_replenished_before_it_is_exhausted() -> None:
     client = Client()
     stream_id = client.request(b"x")
     client.framing.take_output()
@@ -220,7 +223,7 @@ def test_windows_are_given_back_before_they_close() -> None:
         assert sent - given_back < STREAM_WINDOW // 2
 
 
-def test_resets_and_goaway_are_told_and_later_frames_of_the_stream_ignored() -> None:
+def test_reset_and_goaway_are_reported_and_late_frames_ignored() -> None:
     client = Client()
     first, second = client.request(b"x"), client.request(b"y")
     events = client.framing.receive(reset_frame(first, 7) + frame(0, 0, first, b"late"))
@@ -229,7 +232,7 @@ def test_resets_and_goaway_are_told_and_later_frames_of_the_stream_ignored() -> 
     assert client.framing.receive(goaway) == [("goaway", second, None)]
 
 
-def test_no_more_streams_are_opened_than_the_server_takes() -> None:
+def test_open_respects_max_concurrent_streams() -> None:
     client = Client()
     client.receive(settings_frame(((3, 2),)))
     assert [client.framing.open(PATH, ()) for _ in range(3)] == [1, 3, 0]

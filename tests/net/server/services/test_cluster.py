@@ -1,4 +1,4 @@
-"""Leases, watches and locks in whole simulated clusters: crashes of leaders, members that only follow."""
+"""Tests for leases, watches and locks across leader crashes in simulated clusters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Test = Callable[[SimWorld, Cluster], Awaitable[None]]
 
 
 def in_cluster(test: Test, seed: int) -> None:
-    """Run a test beside three members in a simulated world."""
+    """Run ``test`` against 3 simulated members."""
     sim = SimWorld(seed, ())
     cluster = Cluster(sim, 3)
 
@@ -37,16 +37,16 @@ def follower(cluster: Cluster) -> str:
 
 
 async def gone_within(sim: SimWorld, client: RpcClient, key: bytes, seconds: float) -> float:
-    """How long the key takes to disappear, in seconds."""
+    """Return the seconds until the key is deleted."""
     start = sim.now
     while (await client.get(key)).kvs:
         await sim.sleep(0.1)
-        assert sim.now - start < seconds, f"{key!r} is still there after {seconds} s"
+        assert sim.now - start < seconds, f"{key!r} still exists after {seconds} s"
     return sim.now - start
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_lease_renewed_through_a_follower_outlives_its_leader_and_then_ends(seed: int) -> None:
+def test_lease_renewed_through_a_follower_survives_a_leader_crash(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         other = follower(cluster)
         async with cluster.client("c1", (f"http://{other}:2379",)) as client:
@@ -66,7 +66,7 @@ def test_a_lease_renewed_through_a_follower_outlives_its_leader_and_then_ends(se
     in_cluster(test, seed)
 
 
-def test_a_lease_ends_even_if_its_leader_dies_before() -> None:
+def test_lease_expires_after_a_leader_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = cluster.leader()
         assert leader is not None
@@ -77,13 +77,13 @@ def test_a_lease_ends_even_if_its_leader_dies_before() -> None:
             await sim.sleep(2)
             sim.crash(leader)
             waited = await gone_within(sim, client, b"k", 12)
-            assert waited > 3  # a new leader starts the time anew
+            assert waited > 3  # the new leader restarts the TTL
             assert (await client.leases()) == ()
 
     in_cluster(test, 4)
 
 
-def test_a_watch_on_a_follower_sees_everything_through_a_crash_of_the_leader() -> None:
+def test_watch_on_a_follower_misses_no_event_across_a_leader_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         other = follower(cluster)
         async with cluster.client("c1", (f"http://{other}:2379",)) as client, client.watch(b"k") as watch:
@@ -104,9 +104,9 @@ def test_a_watch_on_a_follower_sees_everything_through_a_crash_of_the_leader() -
 
 
 async def add_as_owner(sim: SimWorld, client: RpcClient, token: bytes) -> None:
-    """Lock, read a list, add ``token`` in a second step that holds only while the owner's key lives, unlock.
+    """Append ``token`` to a list under a lock, with the write conditional on still owning the lock.
 
-    Raises ``TercetError`` when any of it fails; the token may have been added.
+    Raises ``TercetError`` if any step fails; the token may or may not have been appended.
     """
     lease = await client.lease_grant(4)
     request = lockpb.LockRequest(name=b"lock", lease=lease.id)

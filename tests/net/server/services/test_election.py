@@ -1,4 +1,4 @@
-"""The election service: who leads, what it proclaims, and who watches it."""
+"""Tests for the Election service: campaign, proclaim, resign and observe."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk, FakeStream, Shelf
+from ..service_harness import Desk, FakeStream, Shelf
 
 NOT_LEADER = (2, "election: not leader")
 
 
 class Elections:
-    """The service of a desk with leases 1, 2 and 3."""
+    """An Election client for a test member that has leases 1, 2 and 3."""
 
     def __init__(self, desk: Desk, nursery: trio.Nursery) -> None:
         self.desk = desk
@@ -62,7 +62,7 @@ Test = Callable[[Elections], Awaitable[None]]
 
 
 def with_elections(test: Test) -> None:
-    """Run a test while the services run."""
+    """Run ``test`` with the services' background tasks running."""
 
     async def run(world: World) -> None:
         desk = Desk(world)
@@ -76,13 +76,13 @@ def with_elections(test: Test) -> None:
 
 
 async def told(stream: FakeStream) -> tuple[int, bytes, bytes]:
-    """What an observer hears next: revision, key, value."""
+    """Return the revision, key and value of an observer's next response."""
     response = await stream.response()
     assert response.header.member_id == 101
     return response.header.revision, response.kv.key, response.kv.value
 
 
-def test_a_leader_is_elected_proclaims_and_resigns() -> None:
+def test_leader_is_elected_proclaims_and_resigns() -> None:
     async def test(elections: Elections) -> None:
         assert await elections.leader() == (2, "election: no leader")
         answer = await elections.campaign(1, b"a").response()
@@ -98,7 +98,7 @@ def test_a_leader_is_elected_proclaims_and_resigns() -> None:
     with_elections(test)
 
 
-def test_a_leader_that_was_replaced_changes_nothing() -> None:
+def test_replaced_leader_cannot_proclaim_or_resign() -> None:
     async def test(elections: Elections) -> None:
         old = await elections.elect(1)
         await elections.resign(old)
@@ -111,7 +111,7 @@ def test_a_leader_that_was_replaced_changes_nothing() -> None:
     with_elections(test)
 
 
-def test_a_request_without_a_leader_key_is_refused() -> None:
+def test_request_without_a_leader_key_is_rejected() -> None:
     async def test(elections: Elections) -> None:
         expected = (2, '"leader" field must be provided')
         assert await elections.proclaim(None, b"x") == expected
@@ -122,7 +122,7 @@ def test_a_request_without_a_leader_key_is_refused() -> None:
     with_elections(test)
 
 
-def test_candidates_lead_in_order_and_one_without_a_session_never() -> None:
+def test_candidates_win_in_order_and_an_expired_session_never_wins() -> None:
     async def test(elections: Elections) -> None:
         first = await elections.elect(2)
         waiting = elections.campaign(3)
@@ -139,7 +139,7 @@ def test_candidates_lead_in_order_and_one_without_a_session_never() -> None:
     with_elections(test)
 
 
-def test_a_candidate_that_comes_back_keeps_its_place_and_brings_a_new_value() -> None:
+def test_repeated_campaign_keeps_its_position_and_updates_the_value() -> None:
     async def test(elections: Elections) -> None:
         first = await elections.elect(1, b"a")
         again = await elections.elect(1, b"b")
@@ -149,7 +149,7 @@ def test_a_candidate_that_comes_back_keeps_its_place_and_brings_a_new_value() ->
     with_elections(test)
 
 
-def test_a_proclamation_without_a_lease_hangs_on_a_new_one() -> None:
+def test_proclaim_without_a_lease_grants_a_new_one() -> None:
     async def test(elections: Elections) -> None:
         leader = await elections.elect(1)
         leader.lease = 0
@@ -160,7 +160,7 @@ def test_a_proclamation_without_a_lease_hangs_on_a_new_one() -> None:
     with_elections(test)
 
 
-def test_an_observer_hears_of_every_leader_and_proclamation() -> None:
+def test_observer_receives_every_leader_and_proclamation() -> None:
     async def test(elections: Elections) -> None:
         observer = elections.observe()
         await elections.desk.world.clock.sleep(0.01)
@@ -168,7 +168,7 @@ def test_an_observer_hears_of_every_leader_and_proclamation() -> None:
         first = await elections.elect(1, b"a")
         assert await told(observer) == (2, b"e/1", b"a")
         next_one = elections.campaign(2, b"b")
-        await elections.desk.world.clock.sleep(0.01)  # until it stands in line, with revision 3
+        await elections.desk.world.clock.sleep(0.01)  # until it is queued at revision 3
         await elections.proclaim(first, b"a2")
         assert await told(observer) == (4, b"e/1", b"a2")
         late = elections.observe()
@@ -182,19 +182,19 @@ def test_an_observer_hears_of_every_leader_and_proclamation() -> None:
     with_elections(test)
 
 
-def test_an_observer_misses_no_proclamation_of_a_burst() -> None:
+def test_observer_misses_no_proclamation_in_a_burst() -> None:
     async def test(elections: Elections) -> None:
         leader = await elections.elect(1, b"0")
         observer = elections.observe()
         await told(observer)
-        for number in range(1, 50):  # no turn for the observer in between
+        for number in range(1, 50):  # without yielding to the observer
             elections.desk.put(leader.key, b"%d" % number, lease=1)
         assert [(await told(observer))[2] for _ in range(49)] == [b"%d" % n for n in range(1, 50)]
 
     with_elections(test)
 
 
-def test_an_observer_ends_when_the_past_it_needs_is_compacted_or_the_member_stops() -> None:
+def test_observe_ends_on_compaction_or_shutdown() -> None:
     async def test(elections: Elections) -> None:
         leader = await elections.elect(1)
         behind = elections.observe()
@@ -214,7 +214,7 @@ def test_an_observer_ends_when_the_past_it_needs_is_compacted_or_the_member_stop
     with_elections(test)
 
 
-def test_an_observer_ends_when_a_compaction_takes_what_it_was_too_slow_to_read() -> None:
+def test_slow_observer_ends_when_its_pending_values_are_compacted() -> None:
     async def test(elections: Elections) -> None:
         desk = elections.desk
         shelf = Shelf(desk.member.machine.store)
@@ -224,7 +224,7 @@ def test_an_observer_ends_when_a_compaction_takes_what_it_was_too_slow_to_read()
         for value in (b"1", b"2", b"3"):
             desk.put(leader.key, value, lease=1)
         shelf.commit()
-        await desk.world.clock.sleep(0.01)  # until it has found all three and waits with the first
+        await desk.world.clock.sleep(0.01)  # until it has read all 3 events and blocks sending the first
         desk.ask("KV/Compact", rpc.CompactionRequest(revision=5))
         shelf.commit()
         assert (await told(observer))[2] == b"1"

@@ -1,4 +1,4 @@
-"""gRPC's health service."""
+"""Tests for the gRPC health service."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk, FakeCall, FakeStream
+from ..service_harness import Desk, FakeCall, FakeStream
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 
@@ -38,7 +38,7 @@ def watch(desk: Desk, nursery: trio.Nursery, service: str) -> FakeStream:
     return stream
 
 
-def test_the_server_as_a_whole_serves_and_other_services_are_unknown() -> None:
+def test_server_is_serving_and_named_services_are_unknown() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         call = check(desk, "")
         assert call.status == (0, "")
@@ -48,7 +48,7 @@ def test_the_server_as_a_whole_serves_and_other_services_are_unknown() -> None:
     with_desk(test)
 
 
-def test_clients_are_sent_elsewhere_during_a_defragmentation_when_that_is_asked_for() -> None:
+def test_status_is_not_serving_during_defragmentation_if_configured() -> None:
     class Keeper:
         def __init__(self) -> None:
             self.finish = trio.Event()
@@ -72,7 +72,7 @@ def test_clients_are_sent_elsewhere_during_a_defragmentation_when_that_is_asked_
     with_desk(test, stop_grpc_service_on_defrag=True)
 
 
-def test_a_health_watch_hears_of_the_end() -> None:
+def test_health_watch_reports_shutdown() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         known, unknown = watch(desk, nursery, ""), watch(desk, nursery, "x")
         assert (await known.response()).status == healthpb.HealthCheckResponse.SERVING

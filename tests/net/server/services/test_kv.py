@@ -1,4 +1,4 @@
-"""KV, Cluster and Maintenance on a member without a network: headers, read points, refusals."""
+"""Tests for KV, Cluster and Maintenance on a fake member: headers, ReadIndex and validation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tercet.core.wire.services import METHODS
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk
+from ..service_harness import Desk
 
 
 def with_desk(test: Callable[[Desk], Awaitable[None]]) -> None:
@@ -25,7 +25,7 @@ def with_desk(test: Callable[[Desk], Awaitable[None]]) -> None:
     run_in_world(run)
 
 
-def test_answers_carry_ids_revision_and_term() -> None:
+def test_response_header_has_ids_revision_and_term() -> None:
     async def test(desk: Desk) -> None:
         header = desk.put(b"k").header
         assert (header.cluster_id, header.member_id, header.revision, header.raft_term) == (202, 101, 2, 3)
@@ -35,7 +35,7 @@ def test_answers_carry_ids_revision_and_term() -> None:
     with_desk(test)
 
 
-def test_malformed_requests_are_refused_without_a_proposal() -> None:
+def test_invalid_requests_are_rejected_without_a_proposal() -> None:
     async def test(desk: Desk) -> None:
         for method, request, error in [
             ("KV/Put", rpc.PutRequest(), rpc_errors.EMPTY_KEY),
@@ -50,7 +50,7 @@ def test_malformed_requests_are_refused_without_a_proposal() -> None:
     with_desk(test)
 
 
-def test_bytes_that_are_no_request_raise_for_the_door_to_answer() -> None:
+def test_undecodable_request_raises_for_the_transport_to_handle() -> None:
     async def test(desk: Desk) -> None:
         for path, handler in desk.services.unary.items():
             if path.rpartition("/")[2] in ("Range", "Put", "DeleteRange", "Txn", "Compact", "LeaseGrant"):
@@ -62,7 +62,7 @@ def test_bytes_that_are_no_request_raise_for_the_door_to_answer() -> None:
     with_desk(test)
 
 
-def test_serializable_reads_ask_nobody_and_others_need_a_read_point() -> None:
+def test_only_linearizable_reads_need_read_index() -> None:
     async def test(desk: Desk) -> None:
         desk.put(b"k")
         desk.member.read_error = rpc_errors.TIMEOUT
@@ -77,7 +77,7 @@ def test_serializable_reads_ask_nobody_and_others_need_a_read_point() -> None:
     with_desk(test)
 
 
-def test_read_only_transactions_take_no_place_in_the_log() -> None:
+def test_read_only_transactions_bypass_the_log() -> None:
     async def test(desk: Desk) -> None:
         desk.put(b"k")
         operation = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"k"))
@@ -88,7 +88,7 @@ def test_read_only_transactions_take_no_place_in_the_log() -> None:
     with_desk(test)
 
 
-def test_errors_of_the_state_reach_the_client() -> None:
+def test_state_machine_errors_reach_the_client() -> None:
     async def test(desk: Desk) -> None:
         call = desk.call("KV/Put", rpc.PutRequest(key=b"k", lease=9))
         assert call.status == (5, "etcdserver: requested lease not found")
@@ -100,7 +100,7 @@ def test_errors_of_the_state_reach_the_client() -> None:
     with_desk(test)
 
 
-def test_who_insists_on_a_leader_is_refused_at_once_without_one() -> None:
+def test_hasleader_call_fails_immediately_without_a_leader() -> None:
     async def test(desk: Desk) -> None:
         desk.member.change_leader(0)
         for method, request in [
@@ -115,7 +115,7 @@ def test_who_insists_on_a_leader_is_refused_at_once_without_one() -> None:
     with_desk(test)
 
 
-def test_members_are_listed_without_a_revision_and_get_names_when_published() -> None:
+def test_member_list_has_no_revision_and_shows_published_names() -> None:
     async def test(desk: Desk) -> None:
         response = desk.ask("Cluster/MemberList", rpc.MemberListRequest())
         assert response.header.revision == 0 and response.header.raft_term == 3
@@ -129,7 +129,7 @@ def test_members_are_listed_without_a_revision_and_get_names_when_published() ->
     with_desk(test)
 
 
-def test_status_names_the_leader_and_what_is_wrong() -> None:
+def test_status_reports_the_leader_and_errors() -> None:
     async def test(desk: Desk) -> None:
         desk.put(b"k")
         status = desk.ask("Maintenance/Status", rpc.StatusRequest())
@@ -144,7 +144,7 @@ def test_status_names_the_leader_and_what_is_wrong() -> None:
     with_desk(test)
 
 
-def test_the_history_hash_is_etcds() -> None:
+def test_hash_kv_matches_etcd() -> None:
     async def test(desk: Desk) -> None:
         response = desk.ask("Maintenance/HashKV", rpc.HashKVRequest())
         assert (response.hash, response.compact_revision, response.header.revision) == (1084519789, -1, 1)
@@ -154,15 +154,15 @@ def test_the_history_hash_is_etcds() -> None:
     with_desk(test)
 
 
-def test_every_method_of_the_services_offered_has_an_answer() -> None:
-    """Auth comes later as a whole; of the other services no method may be forgotten."""
+def test_every_method_has_a_handler() -> None:
+    """The Auth service is not covered here."""
 
     async def test(desk: Desk) -> None:
         for path, method in METHODS.items():
             if path.startswith("/etcdserverpb.Auth/"):
                 continue
             streaming = method.client_streaming or method.server_streaming
-            in_task = path in desk.services.stream  # so may a unary method be that waits for long
+            in_task = path in desk.services.stream  # blocking unary methods also run as tasks
             assert in_task if streaming else in_task or path in desk.services.unary
 
     with_desk(test)

@@ -1,4 +1,4 @@
-"""Leases as clients see them, and the leader that counts their time."""
+"""Tests for the Lease service and for lease expiry on the leader."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk, FakeCall
+from ..service_harness import Desk, FakeCall
 
 Test = Callable[[Desk, trio.Nursery], Awaitable[None]]
 
 
 def with_desk(test: Test, **options: Any) -> None:
-    """Run a test while the services run."""
+    """Run ``test`` with the services' background tasks running."""
 
     async def run(world: World) -> None:
         desk = Desk(world, **options)
@@ -43,7 +43,7 @@ async def answered(desk: Desk, call: FakeCall, within: float = 20) -> FakeCall:
         if call.status is not None:
             return call
         await desk.world.clock.sleep(0.05)
-    raise AssertionError("no answer")
+    raise AssertionError("the call got no response")
 
 
 async def time_to_live(desk: Desk, lease_id: int, *, keys: bool = False) -> rpc.LeaseTimeToLiveResponse:
@@ -58,7 +58,7 @@ def exists(desk: Desk, key: bytes) -> bool:
     return response.count == 1
 
 
-def test_the_member_chooses_an_id_and_raises_short_ttls() -> None:
+def test_grant_generates_an_id_and_raises_a_short_ttl() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         first, second = grant(desk, 0), grant(desk, -5)
         assert first.ID > 0 and second.ID > 0 and first.ID != second.ID
@@ -70,7 +70,7 @@ def test_the_member_chooses_an_id_and_raises_short_ttls() -> None:
     with_desk(test)
 
 
-def test_an_expired_lease_takes_its_keys_with_it_and_not_too_early() -> None:
+def test_lease_expiry_deletes_its_keys_no_earlier_than_the_ttl() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         lease = grant(desk, 5)
         desk.put(b"k", lease=lease.ID)
@@ -84,7 +84,7 @@ def test_an_expired_lease_takes_its_keys_with_it_and_not_too_early() -> None:
     with_desk(test)
 
 
-def test_keeping_a_lease_alive_keeps_its_keys() -> None:
+def test_keepalive_preserves_the_keys_of_a_lease() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         lease = grant(desk, 3)
         desk.put(b"k", lease=lease.ID)
@@ -106,7 +106,7 @@ def test_keeping_a_lease_alive_keeps_its_keys() -> None:
     with_desk(test)
 
 
-def test_time_to_live_tells_what_is_left_and_the_keys() -> None:
+def test_time_to_live_returns_the_remaining_ttl_and_keys() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 100, 7)
         for key in (b"b", b"a"):
@@ -121,7 +121,7 @@ def test_time_to_live_tells_what_is_left_and_the_keys() -> None:
     with_desk(test)
 
 
-def test_leases_are_listed_by_their_ends_on_the_leader_and_by_id_elsewhere() -> None:
+def test_leases_are_sorted_by_deadline_on_the_leader_and_by_id_elsewhere() -> None:
     async def test(desk: Desk, _: trio.Nursery) -> None:
         for lease_id, ttl in ((3, 50), (9, 20), (4, 100), (1, 50)):
             grant(desk, ttl, lease_id)
@@ -138,7 +138,7 @@ def test_leases_are_listed_by_their_ends_on_the_leader_and_by_id_elsewhere() -> 
     with_desk(test)
 
 
-def test_revoked_leases_are_gone_from_the_list() -> None:
+def test_revoked_lease_is_not_found() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 100, 7)
         grant(desk, 100, 5)
@@ -151,7 +151,7 @@ def test_revoked_leases_are_gone_from_the_list() -> None:
     with_desk(test)
 
 
-def test_a_member_that_does_not_lead_expires_nothing() -> None:
+def test_follower_does_not_expire_leases() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 3, 7)
         desk.member.change_leader(999)
@@ -161,7 +161,7 @@ def test_a_member_that_does_not_lead_expires_nothing() -> None:
     with_desk(test)
 
 
-def test_a_new_leader_gives_every_lease_its_time_and_an_election_timeout() -> None:
+def test_new_leader_restarts_each_ttl_plus_an_election_timeout() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 5, 7)
         desk.member.change_leader(999)
@@ -176,7 +176,7 @@ def test_a_new_leader_gives_every_lease_its_time_and_an_election_timeout() -> No
     with_desk(test)
 
 
-def test_a_lease_that_the_new_leader_grants_first_of_all_gets_its_own_time_only() -> None:
+def test_lease_granted_by_the_new_leader_gets_no_grace_period() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 5, 7)
         desk.member.change_leader(999)
@@ -192,7 +192,7 @@ def test_a_lease_that_the_new_leader_grants_first_of_all_gets_its_own_time_only(
     with_desk(test)
 
 
-def test_checkpoints_bound_a_long_lease_over_changes_of_leader() -> None:
+def test_checkpoints_bound_a_long_lease_across_leader_changes() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 1000, 7)
         for _ in range(3):
@@ -214,7 +214,7 @@ def test_checkpoints_bound_a_long_lease_over_changes_of_leader() -> None:
     with_desk(test, enable_lease_checkpoint=True)
 
 
-def test_without_checkpoints_every_leader_starts_the_time_anew_as_etcd_does() -> None:
+def test_without_checkpoints_each_leader_restarts_the_full_ttl() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 1000, 7)
         await desk.world.clock.sleep(901)
@@ -226,7 +226,7 @@ def test_without_checkpoints_every_leader_starts_the_time_anew_as_etcd_does() ->
     with_desk(test)
 
 
-def test_checkpoints_come_as_often_as_configured_for_leases_longer_than_that() -> None:
+def test_checkpoint_interval_applies_to_leases_with_a_longer_ttl() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 20, 7)
         grant(desk, 5, 8)
@@ -241,8 +241,8 @@ def test_checkpoints_come_as_often_as_configured_for_leases_longer_than_that() -
     with_desk(test, enable_lease_checkpoint=True, lease_checkpoint_interval=5.0)
 
 
-def test_a_new_leader_counts_only_once_it_has_applied_what_earlier_ones_promised() -> None:
-    """Otherwise it would count from a checkpoint that a renewal, not yet applied here, has cleared."""
+def test_new_leader_tracks_leases_only_after_applying_earlier_terms() -> None:
+    """Otherwise it could resume from a checkpoint that an unapplied renewal has cleared."""
 
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 1000, 7)
@@ -263,8 +263,8 @@ def test_a_new_leader_counts_only_once_it_has_applied_what_earlier_ones_promised
     with_desk(test)
 
 
-def test_a_renewal_that_cannot_be_confirmed_is_not_promised() -> None:
-    """A leader that was cut off must not answer: its successor may have let the lease end."""
+def test_renewal_fails_if_leadership_cannot_be_confirmed() -> None:
+    """A partitioned leader must not acknowledge, because its successor may have expired the lease."""
 
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 60, 7)
@@ -277,7 +277,7 @@ def test_a_renewal_that_cannot_be_confirmed_is_not_promised() -> None:
     with_desk(test)
 
 
-def test_questions_wait_for_a_leader_and_are_asked_where_it_is() -> None:
+def test_time_to_live_is_retried_until_a_leader_responds() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         asked: list[str] = []
 
@@ -301,7 +301,7 @@ def test_questions_wait_for_a_leader_and_are_asked_where_it_is() -> None:
     with_desk(test)
 
 
-def test_a_question_that_finds_no_leader_in_time_is_told_so() -> None:
+def test_time_to_live_times_out_without_a_leader() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         desk.member.change_leader(0)
         call = desk.call("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=7))

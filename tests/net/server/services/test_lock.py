@@ -1,4 +1,4 @@
-"""The lock service: one owner at a time, in order of arrival, and nobody whose session has ended."""
+"""Tests for the Lock service: mutual exclusion, FIFO order and session expiry."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk, FakeStream
+from ..service_harness import Desk, FakeStream
 
 Test = Callable[[Desk, trio.Nursery], Awaitable[None]]
 
 
 def with_desk(test: Test) -> None:
-    """Run a test while the services run."""
+    """Run ``test`` with the services' background tasks running."""
 
     async def run(world: World) -> None:
         desk = Desk(world)
@@ -58,11 +58,11 @@ async def status(stream: FakeStream) -> tuple[int, str] | None:
 
 
 async def settle(desk: Desk) -> None:
-    """Let every task do what it can."""
+    """Let all tasks run until they block."""
     await desk.world.clock.sleep(0.01)
 
 
-def test_a_free_lock_is_had_at_once_and_again_with_the_same_lease() -> None:
+def test_free_lock_is_acquired_immediately_and_is_reentrant() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 777)
         for _ in range(2):
@@ -82,11 +82,11 @@ def test_a_free_lock_is_had_at_once_and_again_with_the_same_lease() -> None:
 def test_contenders_get_the_lock_in_order_of_arrival() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         streams = {}
-        for lease in (9, 3, 5):  # neither by key nor by lease
+        for lease in (9, 3, 5):  # sorted by neither key nor lease
             grant(desk, lease)
             streams[lease] = lock(desk, nursery, lease)
             await settle(desk)
-        for lease, revision in ((9, 2), (3, 5), (5, 6)):  # three keys are put, then one is deleted a time
+        for lease, revision in ((9, 2), (3, 5), (5, 6)):  # 3 puts, then 1 deletion per step
             answer = await streams[lease].response()
             await settle(desk)
             assert (answer.key, answer.header.revision) == (b"l/%x" % lease, revision)
@@ -96,7 +96,7 @@ def test_contenders_get_the_lock_in_order_of_arrival() -> None:
     with_desk(test)
 
 
-def test_locks_of_other_names_are_other_locks() -> None:
+def test_locks_with_different_names_are_independent() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 1)
         for name in (b"l", b"l/1", b"l0", b""):
@@ -105,7 +105,7 @@ def test_locks_of_other_names_are_other_locks() -> None:
     with_desk(test)
 
 
-def test_a_lock_without_a_lease_gets_one_of_a_minute() -> None:
+def test_lock_without_a_lease_gets_a_60_second_lease() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         answer = await lock(desk, nursery, 0).response()
         (lease,) = desk.ask("Lease/LeaseLeases", rpc.LeaseLeasesRequest()).leases
@@ -118,7 +118,7 @@ def test_a_lock_without_a_lease_gets_one_of_a_minute() -> None:
     with_desk(test)
 
 
-def test_errors_have_etcds_words_and_no_status_of_their_own() -> None:
+def test_errors_have_etcds_message_and_status_unknown() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         expected = (2, "etcdserver: requested lease not found")
         assert await status(lock(desk, nursery, 999)) == expected
@@ -130,21 +130,21 @@ def test_errors_have_etcds_words_and_no_status_of_their_own() -> None:
     with_desk(test)
 
 
-def test_a_session_that_ends_while_waiting_never_gets_the_lock() -> None:
+def test_waiter_whose_session_expires_never_gets_the_lock() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 1)
         grant(desk, 2, ttl=3)
         await lock(desk, nursery, 1).response()
         waiting = lock(desk, nursery, 2)
-        await desk.world.clock.sleep(4)  # the owner still has it
+        await desk.world.clock.sleep(4)  # the owner still holds the lock
         assert await status(waiting) == (2, "mutex: session is expired")
         assert (waiting.unread(), keys(desk)) == (0, [b"l/1"])
 
     with_desk(test)
 
 
-def test_the_lease_is_looked_at_after_the_wait() -> None:
-    """The owner goes and the contender's lease with it, before the contender comes to look."""
+def test_waiter_rechecks_its_key_after_the_wait() -> None:
+    """The owner unlocks and the waiter's lease is revoked before the waiter runs again."""
 
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         for same_key_again in (False, True):
@@ -155,7 +155,7 @@ def test_the_lease_is_looked_at_after_the_wait() -> None:
             await settle(desk)
             desk.ask("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"l/1"))
             desk.ask("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=2))
-            if same_key_again:  # another session's, though it has the name
+            if same_key_again:  # same name, different session
                 desk.put(b"l/2")
             assert await status(waiting) == (2, "mutex: session is expired")
             desk.ask("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=1))
@@ -163,7 +163,7 @@ def test_the_lease_is_looked_at_after_the_wait() -> None:
     with_desk(test)
 
 
-def test_a_contender_whose_client_goes_makes_room() -> None:
+def test_disconnected_waiter_leaves_the_queue() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         for lease in (1, 2, 3):
             grant(desk, lease)
@@ -182,9 +182,9 @@ def test_a_contender_whose_client_goes_makes_room() -> None:
     with_desk(test)
 
 
-def test_who_gives_up_while_it_enters_makes_room() -> None:
+def test_cancellation_during_the_put_deletes_the_key() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
-        for free in (False, True):  # it would have to wait, or have the lock
+        for free in (False, True):  # it would wait, or would get the lock
             grant(desk, 1)
             grant(desk, 2)
             if not free:
@@ -228,7 +228,7 @@ def test_cancelled_lock_request_ends_although_its_put_never_completes() -> None:
     with_desk(test)
 
 
-def test_a_last_look_that_fails_gives_no_lock_and_makes_room() -> None:
+def test_failed_final_read_grants_no_lock_and_deletes_the_key() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 1)
         grant(desk, 2)
@@ -244,7 +244,7 @@ def test_a_last_look_that_fails_gives_no_lock_and_makes_room() -> None:
     with_desk(test)
 
 
-def test_a_member_that_stops_lets_nobody_wait() -> None:
+def test_shutdown_fails_all_waiters() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         grant(desk, 1)
         grant(desk, 2)
@@ -259,7 +259,7 @@ def test_a_member_that_stops_lets_nobody_wait() -> None:
     with_desk(test)
 
 
-def test_applying_costs_nothing_while_nobody_waits() -> None:
+def test_event_subscription_exists_only_while_there_are_waiters() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         before = len(desk.member.subscribers)
         grant(desk, 1)

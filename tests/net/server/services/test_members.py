@@ -1,4 +1,4 @@
-"""Changing members through the Cluster service: what is refused before and after the log, and promotion."""
+"""Tests for membership changes: validation before and at apply, and learner promotion."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk, FakeCall
+from ..service_harness import Desk, FakeCall
 
 OWN, N2, N3, LEARNER = 101, 102, 103, 104
 BAD_URLS = (3, "etcdserver: given member URLs are invalid")
@@ -33,7 +33,7 @@ def view(member_id: int, name: str = "n", *, learner: bool = False) -> MemberVie
 
 
 def at_desk(test: Callable[[Desk], Awaitable[None]], **options: Any) -> None:
-    """Three started voters, all of which have been connected for ten seconds; the first is the leader."""
+    """Run ``test`` on the leader of 3 started voters that have been connected for 10 seconds."""
 
     async def run(world: World) -> None:
         await world.clock.sleep(20)
@@ -50,7 +50,7 @@ def at_desk(test: Callable[[Desk], Awaitable[None]], **options: Any) -> None:
 
 
 async def call(desk: Desk, method: str, request: Message) -> FakeCall:
-    """Make a call and wait for its answer."""
+    """Make a call and wait for it to complete."""
     found = desk.call(f"Cluster/{method}", request)
     while found.status is None:
         await desk.world.clock.sleep(0.01)
@@ -71,7 +71,7 @@ def add(url: str = "http://new:2380", *, learner: bool = False) -> rpc.MemberAdd
 
 
 @pytest.mark.parametrize(("most", "added"), [(0, 0), (1, 1), (2, 2)])
-def test_the_flag_says_how_many_learners_there_may_be(most: int, added: int) -> None:
+def test_max_learners_limits_the_number_of_learners(most: int, added: int) -> None:
     async def test(desk: Desk) -> None:
         answers = [await status(desk, "MemberAdd", add(f"http://l{i}:2380", learner=True)) for i in range(3)]
         refused = (9, "etcdserver: too many learner members in cluster")
@@ -98,7 +98,7 @@ def test_the_flag_says_how_many_learners_there_may_be(most: int, added: int) -> 
         ("MemberUpdate", rpc.MemberUpdateRequest(ID=OWN, peerURLs=["http://n101:2380"]), (0, "")),
     ],
 )
-def test_what_the_list_of_members_refuses(
+def test_invalid_membership_changes_are_rejected(
     method: str, request_message: Message, expected: tuple[int, str]
 ) -> None:
     async def test(desk: Desk) -> None:
@@ -107,7 +107,7 @@ def test_what_the_list_of_members_refuses(
     at_desk(test)
 
 
-def test_a_member_is_added_and_removed_and_the_answers_show_everybody_without_a_revision() -> None:
+def test_add_and_remove_return_the_member_list_without_a_revision() -> None:
     async def test(desk: Desk) -> None:
         made = rpc.MemberAddResponse.FromString((await call(desk, "MemberAdd", add())).answer)
         assert made.header.member_id == OWN and made.header.revision == 0 and made.header.raft_term == 3
@@ -122,7 +122,7 @@ def test_a_member_is_added_and_removed_and_the_answers_show_everybody_without_a_
     at_desk(test)
 
 
-def test_somebody_joins_while_a_majority_has_been_connected_for_five_seconds() -> None:
+def test_add_requires_a_quorum_connected_for_five_seconds() -> None:
     async def test(desk: Desk) -> None:
         now = desk.world.clock.monotonic()
         for connected in ({}, {N2: now - 4}, {N2: now - 4, N3: now - 4}):
@@ -131,13 +131,13 @@ def test_somebody_joins_while_a_majority_has_been_connected_for_five_seconds() -
                 assert await status(desk, "MemberAdd", request) == UNHEALTHY
         assert desk.member.proposed == []
         desk.member.connected = {N2: now - 10}
-        assert await status(desk, "MemberAdd", add()) == UNHEALTHY  # two of four would be no majority
+        assert await status(desk, "MemberAdd", add()) == UNHEALTHY  # 2 of 4 is not a quorum
         assert await status(desk, "MemberAdd", add(learner=True)) == (0, "")
 
     at_desk(test)
 
 
-def test_a_sixth_member_is_added_while_one_of_five_is_down() -> None:
+def test_sixth_member_can_be_added_while_one_of_five_is_down() -> None:
     async def test(desk: Desk) -> None:
         desk.member.machine.members.load([view(id_) for id_ in (OWN, N2, N3, 104, 105)], [])
         now = desk.world.clock.monotonic()
@@ -147,7 +147,7 @@ def test_a_sixth_member_is_added_while_one_of_five_is_down() -> None:
     at_desk(test)
 
 
-def test_nobody_votes_more_while_too_few_have_started_but_a_second_member_may_always_come() -> None:
+def test_add_requires_enough_started_voters_except_for_the_second() -> None:
     async def test(desk: Desk) -> None:
         members = desk.member.machine.members
         members.load([view(OWN), view(N2, "")], [])
@@ -158,7 +158,7 @@ def test_nobody_votes_more_while_too_few_have_started_but_a_second_member_may_al
     at_desk(test)
 
 
-def test_who_is_down_may_be_removed_and_one_too_many_may_not() -> None:
+def test_remove_allows_a_down_member_but_protects_the_quorum() -> None:
     async def test(desk: Desk) -> None:
         members = desk.member.machine.members
         del desk.member.connected[N3]
@@ -172,7 +172,7 @@ def test_who_is_down_may_be_removed_and_one_too_many_may_not() -> None:
     at_desk(test)
 
 
-def test_without_the_strict_check_only_the_list_decides() -> None:
+def test_disabling_strict_reconfig_skips_the_health_checks() -> None:
     async def test(desk: Desk) -> None:
         desk.member.connected = {}
         assert await status(desk, "MemberAdd", add()) == (0, "")
@@ -181,7 +181,7 @@ def test_without_the_strict_check_only_the_list_decides() -> None:
     at_desk(test, strict_reconfig_check=False)
 
 
-def test_a_learner_is_promoted_once_it_holds_nine_tenths_of_the_leaders_log() -> None:
+def test_learner_is_promoted_once_it_has_90_percent_of_the_log() -> None:
     async def test(desk: Desk) -> None:
         members, promotion = desk.member.machine.members, rpc.MemberPromoteRequest(ID=LEARNER)
         members.load([view(OWN), view(N2), view(N3), view(LEARNER, learner=True)], [])
@@ -196,7 +196,7 @@ def test_a_learner_is_promoted_once_it_holds_nine_tenths_of_the_leaders_log() ->
     at_desk(test)
 
 
-def test_a_promotion_waits_for_a_leader_and_gives_up_in_time() -> None:
+def test_promotion_times_out_without_a_leader() -> None:
     async def test(desk: Desk) -> None:
         desk.member.change_leader(0)
         found = await status(desk, "MemberPromote", rpc.MemberPromoteRequest(ID=N2))
@@ -205,7 +205,7 @@ def test_a_promotion_waits_for_a_leader_and_gives_up_in_time() -> None:
     at_desk(test)
 
 
-def test_a_learner_answers_about_itself_and_what_the_node_itself_refuses() -> None:
+def test_learner_serves_only_status_defragment_and_serializable_reads() -> None:
     async def test(desk: Desk) -> None:
         desk.member.is_learner = True
         for method, request in [
@@ -230,7 +230,7 @@ def test_a_learner_answers_about_itself_and_what_the_node_itself_refuses() -> No
     at_desk(test)
 
 
-def test_leadership_moves_only_from_the_leader_to_a_voter() -> None:
+def test_move_leader_requires_the_leader_and_a_voting_target() -> None:
     async def test(desk: Desk) -> None:
         members = desk.member.machine.members
         members.load([view(OWN), view(N2), view(LEARNER, learner=True)], [])
@@ -251,5 +251,5 @@ def test_leadership_moves_only_from_the_leader_to_a_voter() -> None:
     at_desk(test)
 
 
-def test_the_members_commands_have_the_numbers_of_the_log() -> None:
+def test_member_command_numbers_are_stable() -> None:
     assert [int(command) for command in MemberCommand] == [10, 45, 46, 47, 48]

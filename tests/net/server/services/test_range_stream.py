@@ -1,4 +1,4 @@
-"""``KV.RangeStream``: merged, its messages are what Range answers, whatever happens between two of them."""
+"""Tests that merged ``KV.RangeStream`` messages equal the Range response, despite concurrent changes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk, FakeStream
+from ..service_harness import Desk, FakeStream
 
 KEYS, VALUE = 60, 100_000
 
@@ -46,7 +46,7 @@ def begin(desk: Desk, nursery: trio.Nursery, request: rpc.RangeRequest) -> FakeS
     {"serializable": True},
     {"sort_order": rpc.RangeRequest.ASCEND}, {"sort_target": rpc.RangeRequest.VERSION},
 ])  # fmt: skip
-def test_the_messages_merge_to_what_a_range_answers_though_writes_go_on(fields: dict[str, Any]) -> None:
+def test_merged_messages_equal_the_range_despite_concurrent_writes(fields: dict[str, Any]) -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         request = everything(**fields)
         header = desk.put(b"/other").header
@@ -74,7 +74,7 @@ def test_the_messages_merge_to_what_a_range_answers_though_writes_go_on(fields: 
     with_large_values(test)
 
 
-def test_no_more_is_read_than_the_client_takes() -> None:
+def test_slow_client_limits_how_much_is_read() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         asked: list[int] = []
         store = desk.member.machine.store
@@ -89,7 +89,7 @@ def test_no_more_is_read_than_the_client_takes() -> None:
 
 
 class _Counting:
-    """Notes how many records are read."""
+    """Counts the records that are read."""
 
     def __init__(self, inner: Any, asked: list[int], read: Callable[..., list[bytes]]) -> None:
         self._inner, self._asked, self._read = inner, asked, read
@@ -112,7 +112,7 @@ class _Counting:
     (everything(max_create_revision=9), (12, "RangeStream does not support revision filters")),
     (everything(revision=10_000), (11, "etcdserver: mvcc: required revision is a future revision")),
 ])  # fmt: skip
-def test_what_cannot_be_streamed_is_refused_before_anything_is_sent(
+def test_unsupported_request_is_rejected_before_any_response(
     request_: rpc.RangeRequest, status: tuple[int, str]
 ) -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:

@@ -1,4 +1,4 @@
-"""Server reflection, asked by gRPC's own client for it: nobody needs a ``.proto`` file to call us."""
+"""Tests for server reflection, using gRPC's reflection client instead of ``.proto`` files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tercet.core.wire.proto import reflection_pb2 as reflection
 from tercet.core.wire.services import METHODS
 from tercet.net.server.services.reflection import ReflectionService
 
-from ..front_server import Services, serving
+from ..stub_server import Services, serving
 
 PATHS = [f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo" for version in ("v1", "v1alpha")]
 
@@ -25,7 +25,7 @@ def _services() -> Services:
     return Services({}, ReflectionService().stream())
 
 
-async def test_a_generic_client_finds_every_service_and_method() -> None:
+async def test_generic_client_discovers_every_service_and_method() -> None:
     def look(address: str) -> dict[str, Any]:
         with grpc.insecure_channel(address, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
             database = ProtoReflectionDescriptorDatabase(channel)
@@ -47,7 +47,7 @@ async def test_a_generic_client_finds_every_service_and_method() -> None:
 
 
 @pytest.mark.parametrize("path", PATHS)
-async def test_every_kind_of_question_has_an_answer(path: str) -> None:
+async def test_every_request_kind_gets_a_response(path: str) -> None:
     service = ReflectionService()
     questions = [
         reflection.ServerReflectionRequest(host="h", file_containing_symbol="mvccpb.KeyValue.key"),

@@ -1,4 +1,4 @@
-"""Snapshots and hashes through the Maintenance service, and its answers about downgrades."""
+"""Tests for the Maintenance service's Snapshot, Hash and Downgrade methods."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tercet.net.server.services.snapshots import SNAPSHOT_CHUNK_BYTES
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk
+from ..service_harness import Desk
 
 Test = Callable[[Desk, trio.Nursery], Awaitable[None]]
 
@@ -34,7 +34,7 @@ def with_desk(test: Test) -> None:
 
 
 async def snapshot(desk: Desk, nursery: trio.Nursery, between: Callable[[], object] = list) -> list[Record]:
-    """The records of a snapshot; ``between`` is called before each piece of it is read."""
+    """Stream a snapshot and return its records. ``between`` is called before each chunk is read."""
     stream = desk.open(nursery, "Maintenance/Snapshot", window=0)
     stream.request(rpc.SnapshotRequest())
     data = blob = b""
@@ -56,7 +56,7 @@ async def snapshot(desk: Desk, nursery: trio.Nursery, between: Callable[[], obje
     return list(source.records())
 
 
-def test_a_snapshot_comes_in_pieces_with_its_hash_at_the_end() -> None:
+def test_snapshot_is_streamed_in_chunks_followed_by_its_hash() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         for number in range(400):
             desk.put(b"key-%d" % (number % 90), b"v" * number)
@@ -68,7 +68,7 @@ def test_a_snapshot_comes_in_pieces_with_its_hash_at_the_end() -> None:
     with_desk(test)
 
 
-def test_a_snapshot_does_not_see_what_is_written_while_it_is_read() -> None:
+def test_snapshot_excludes_concurrent_writes() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         for number in range(300):
             desk.put(b"key-%d" % number, b"v" * 1000)
@@ -80,13 +80,13 @@ def test_a_snapshot_does_not_see_what_is_written_while_it_is_read() -> None:
 
         records = await snapshot(desk, nursery, between)
         assert desk.member.machine.revision > first + 10
-        assert len(records) <= 302  # what came before the first piece was made may be in it
+        assert len(records) <= 302  # writes before the first chunk may be included
         assert all(record.mod_revision <= first + 2 for record in records)
 
     with_desk(test)
 
 
-def test_the_hash_depends_on_the_state_and_on_nothing_else() -> None:
+def test_hash_depends_only_on_the_state() -> None:
     async def asked(desk: Desk, nursery: trio.Nursery) -> int:
         stream = desk.open(nursery, "Maintenance/Hash")
         stream.request(rpc.HashRequest())
@@ -124,9 +124,7 @@ _FORMAT = (3, "etcdserver: wrong downgrade target version format")
         ("CANCEL", "", (9, "etcdserver: no inflight downgrade job")),
     ],
 )
-def test_downgrades_are_judged_as_etcd_judges_them(
-    action: str, version: str, answer: tuple[int, str]
-) -> None:
+def test_downgrade_validation_matches_etcd(action: str, version: str, answer: tuple[int, str]) -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         if answer[0] != 9:
             unknown = desk.call("Maintenance/Downgrade", rpc.DowngradeRequest(version="3.3.0"))
@@ -144,13 +142,13 @@ def decide(desk: Desk) -> None:
 
 
 def downgrade(desk: Desk, action: str, version: str = "") -> tuple[tuple[int, str] | None, str]:
-    """The status of a call, and the version in its answer."""
+    """Return the call's status and the version in its response."""
     kind = rpc.DowngradeRequest.DowngradeAction.Value(action)
     call = desk.call("Maintenance/Downgrade", rpc.DowngradeRequest(action=kind, version=version))
     return call.status, rpc.DowngradeResponse.FromString(call.answer or b"").version
 
 
-def test_one_downgrade_is_under_way_at_a_time_and_can_be_cancelled() -> None:
+def test_only_one_downgrade_runs_at_a_time_and_it_can_be_cancelled() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         decide(desk)
         assert downgrade(desk, "ENABLE", "3.3.0") == ((0, ""), "3.4.0")
@@ -163,7 +161,7 @@ def test_one_downgrade_is_under_way_at_a_time_and_can_be_cancelled() -> None:
     with_desk(test)
 
 
-def test_a_downgrade_needs_a_state_that_is_up_to_date() -> None:
+def test_downgrade_requires_read_index() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         decide(desk)
         desk.member.read_error = TIMEOUT

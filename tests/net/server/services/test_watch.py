@@ -1,4 +1,4 @@
-"""The Watch service: order, completeness, the past, slow clients, progress, refusals."""
+"""Tests for the Watch service: ordering, completeness, history, slow clients, progress and errors."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tercet.net.server.services.watcher import cut_at_revision
 from tercet.net.world import World
 from tercet.sim.contract_runner import run_in_world
 
-from ..service_desk import Desk, FakeStream, Shelf
+from ..service_harness import Desk, FakeStream, Shelf
 
 Test = Callable[[Desk, trio.Nursery], Awaitable[None]]
 
 
 def with_desk(test: Test, **options: Any) -> None:
-    """Run a test with a desk and a nursery, which is cancelled at the end."""
+    """Run ``test`` with the services and a nursery that is cancelled afterwards."""
 
     async def run(world: World) -> None:
         desk = Desk(world, **options)
@@ -67,7 +67,7 @@ def told(response: rpc.WatchResponse) -> list[tuple[bytes, int, bool]]:
     return [(e.kv.key, e.kv.mod_revision, e.type == kv_pb2.Event.PUT) for e in response.events]
 
 
-def test_a_watch_is_told_of_every_change_of_its_key_and_of_no_other() -> None:
+def test_watch_receives_all_changes_of_its_key_and_no_others() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         response = await started(stream, create())
@@ -83,7 +83,7 @@ def test_a_watch_is_told_of_every_change_of_its_key_and_of_no_other() -> None:
     with_desk(test)
 
 
-def test_a_watch_from_the_past_is_told_what_was_and_then_what_comes() -> None:
+def test_watch_from_a_past_revision_replays_history_then_live_events() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         for _ in range(3):
             desk.put(b"k")
@@ -97,7 +97,7 @@ def test_a_watch_from_the_past_is_told_what_was_and_then_what_comes() -> None:
     with_desk(test)
 
 
-def test_a_watch_on_the_future_is_not_told_what_comes_before() -> None:
+def test_watch_from_a_future_revision_skips_earlier_events() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         await started(stream, create(start_revision=4))
@@ -108,7 +108,7 @@ def test_a_watch_on_the_future_is_not_told_what_comes_before() -> None:
     with_desk(test)
 
 
-def test_previous_records_come_when_asked_for_unless_compacted() -> None:
+def test_prev_kv_is_included_unless_compacted() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         for value in (b"1", b"2", b"3"):
             desk.put(b"k", value)
@@ -122,7 +122,7 @@ def test_previous_records_come_when_asked_for_unless_compacted() -> None:
     with_desk(test)
 
 
-def test_filters_leave_out_puts_or_deletions() -> None:
+def test_filters_exclude_puts_or_deletions() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         await started(stream, create(filters=[rpc.WatchCreateRequest.NOPUT]))
@@ -138,7 +138,7 @@ def test_filters_leave_out_puts_or_deletions() -> None:
     with_desk(test)
 
 
-def test_a_compacted_start_is_refused_with_the_revision_to_begin_from() -> None:
+def test_compacted_start_revision_cancels_with_the_compact_revision() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         for _ in range(5):
             desk.put(b"k")
@@ -154,7 +154,7 @@ def test_a_compacted_start_is_refused_with_the_revision_to_begin_from() -> None:
     with_desk(test)
 
 
-def test_the_id_of_a_watch_that_compaction_has_ended_is_taken_until_it_is_cancelled() -> None:
+def test_compacted_watch_keeps_its_id_until_cancelled() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         for _ in range(5):
             desk.put(b"k")
@@ -173,7 +173,7 @@ def test_the_id_of_a_watch_that_compaction_has_ended_is_taken_until_it_is_cancel
     with_desk(test)
 
 
-def test_empty_ranges_ids_in_use_and_revisions_below_zero_are_refused_as_created_and_cancelled() -> None:
+def test_invalid_create_request_is_reported_as_created_and_cancelled() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         await started(stream, create(watch_id=7))
@@ -193,7 +193,7 @@ def test_empty_ranges_ids_in_use_and_revisions_below_zero_are_refused_as_created
     with_desk(test)
 
 
-def test_chosen_ids_are_skipped_when_the_server_chooses() -> None:
+def test_generated_watch_ids_skip_client_chosen_ones() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         await started(stream, create(watch_id=1))
@@ -202,7 +202,7 @@ def test_chosen_ids_are_skipped_when_the_server_chooses() -> None:
     with_desk(test)
 
 
-def test_a_cancelled_watch_is_told_nothing_more() -> None:
+def test_cancelled_watch_receives_no_further_events() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         await started(stream, create())
@@ -210,7 +210,7 @@ def test_a_cancelled_watch_is_told_nothing_more() -> None:
         stream.request(cancel(0))
         response = await stream.response()
         assert (response.canceled, response.watch_id) == (True, 0)
-        stream.request(cancel(99))  # unknown: no answer
+        stream.request(cancel(99))  # unknown ID: no response
         desk.put(b"k")
         response = await stream.response()
         assert (response.watch_id, told(response)) == (1, [(b"k", 2, True)])
@@ -219,7 +219,7 @@ def test_a_cancelled_watch_is_told_nothing_more() -> None:
     with_desk(test)
 
 
-def test_the_events_of_a_transaction_come_together() -> None:
+def test_events_of_a_transaction_arrive_in_one_response() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         await started(stream, create(b"m", range_end=b"n"))
@@ -230,14 +230,14 @@ def test_the_events_of_a_transaction_come_together() -> None:
     with_desk(test)
 
 
-def test_a_slow_client_costs_no_memory_and_misses_nothing() -> None:
+def test_slow_client_uses_bounded_memory_and_misses_no_event() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch", window=1)
         await started(stream, create())
         for _ in range(5000):
             desk.put(b"k", b"v" * 500)
             await trio.lowlevel.checkpoint()
-        assert desk.services.watch.hub.watcher_count == 0  # it lags: the store is its queue
+        assert desk.services.watch.hub.watcher_count == 0  # lagging: it reads from the store
         revisions: list[int] = []
         while len(revisions) < 5000:
             revisions += [revision for _, revision, _ in told(await stream.response())]
@@ -250,7 +250,7 @@ def test_a_slow_client_costs_no_memory_and_misses_nothing() -> None:
     with_desk(test)
 
 
-def test_a_crowd_of_streams_is_told_in_turns_and_misses_nothing() -> None:
+def test_fanout_to_many_streams_is_batched_and_misses_no_event() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         streams = [desk.open(nursery, "Watch/Watch") for _ in range(TOLD_AT_ONCE + 20)]
         for stream in streams:
@@ -304,7 +304,7 @@ def test_progress_is_never_ahead_of_events() -> None:
     with_desk(test)
 
 
-def test_quiet_watches_that_asked_for_it_hear_of_progress() -> None:
+def test_idle_watch_gets_periodic_progress_if_requested() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         nursery.start_soon(desk.services.watch.run, 10.0)
         stream = desk.open(nursery, "Watch/Watch")
@@ -315,7 +315,7 @@ def test_quiet_watches_that_asked_for_it_hear_of_progress() -> None:
         await stream.response()
         desk.put(b"x")
         await desk.world.clock.sleep(2)
-        assert stream.unread() == 0  # it was told something in this interval
+        assert stream.unread() == 0  # it received an event in this interval
         response = await stream.response()
         assert (response.watch_id, response.header.revision, len(response.events)) == (0, 3, 0)
 
@@ -354,7 +354,7 @@ def test_requested_progress_resumes_when_the_future_watch_is_cancelled() -> None
     with_desk(test)
 
 
-def test_large_responses_come_in_fragments_only_when_allowed() -> None:
+def test_large_responses_are_fragmented_only_if_allowed() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"k%d" % n, value=b"v" * 300)) for n in range(9)]
         desk.ask("KV/Txn", rpc.TxnRequest(success=puts))
@@ -369,7 +369,7 @@ def test_large_responses_come_in_fragments_only_when_allowed() -> None:
     with_desk(test, max_request_bytes=1100)
 
 
-def test_bytes_that_are_no_request_end_the_stream() -> None:
+def test_undecodable_request_ends_the_stream() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         stream.request_bytes(b"\xff\xff")
@@ -379,7 +379,7 @@ def test_bytes_that_are_no_request_end_the_stream() -> None:
     with_desk(test)
 
 
-def test_a_half_closed_client_still_hears() -> None:
+def test_half_closed_client_still_receives_events() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         await started(stream, create())
@@ -391,7 +391,7 @@ def test_a_half_closed_client_still_hears() -> None:
     with_desk(test)
 
 
-def test_a_stream_that_insists_on_a_leader_ends_without_one() -> None:
+def test_hasleader_stream_ends_when_the_leader_is_lost() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         insisting = desk.open(nursery, "Watch/Watch", hasleader="true")
         patient = desk.open(nursery, "Watch/Watch")
@@ -413,7 +413,7 @@ def test_a_stream_that_insists_on_a_leader_ends_without_one() -> None:
     with_desk(test)
 
 
-def test_a_stopping_member_ends_its_streams_with_a_reason() -> None:
+def test_shutdown_ends_streams_with_server_stopped() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         await started(stream, create())
@@ -441,7 +441,7 @@ KEYS = st.sampled_from([b"a", b"b", b"ab"])
     st.integers(1, 12),
     st.integers(0, 2),
 )
-def test_watches_are_ordered_unique_and_complete_however_they_are_read(
+def test_events_are_ordered_unique_and_complete_for_any_read_pattern(
     steps: list[tuple[str, bytes]], start: int, window: int
 ) -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
@@ -469,7 +469,7 @@ def test_watches_are_ordered_unique_and_complete_however_they_are_read(
 
 
 @given(st.lists(st.tuples(st.integers(2, 6), st.integers(0, 50)), max_size=20), st.integers(0, 100))
-def test_responses_are_cut_between_revisions_only(rows: list[tuple[int, int]], limit: int) -> None:
+def test_responses_are_split_only_between_revisions(rows: list[tuple[int, int]], limit: int) -> None:
     events = [
         Event(make_record(b"k", revision, revision, 0, 1, b"v" * size, 0), None)
         for revision, size in sorted(rows)
@@ -479,9 +479,11 @@ def test_responses_are_cut_between_revisions_only(rows: list[tuple[int, int]], l
     assert not {e.record.mod_revision for e in events[:size]} & {e.record.mod_revision for e in events[size:]}
 
 
-def test_a_watch_without_a_start_begins_after_the_revision_that_its_creation_names() -> None:
-    """Revision 0 means "from now" in etcd's API, so "now" must be told: who resumes begins there
-    (watch-resumes-from-now)."""
+def test_watch_without_start_revision_begins_after_the_created_revision() -> None:
+    """Revision 0 means "from now", so the response must report the revision that a client resumes from.
+
+    See the mutation watch-resumes-from-now.
+    """
 
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         desk.put(b"k", b"before")
@@ -498,8 +500,8 @@ def test_a_watch_without_a_start_begins_after_the_revision_that_its_creation_nam
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.sampled_from(["put", "read", "reconnect", "rest"]), max_size=60), st.booleans())
-def test_a_client_that_resumes_where_it_was_hears_everything_once(steps: list[str], slow: bool) -> None:
-    """Resuming after the last revision heard of: of an event, of progress, or of the watch's creation."""
+def test_resuming_client_receives_every_event_exactly_once(steps: list[str], slow: bool) -> None:
+    """The client resumes after the last revision of an event, a progress notification or the creation."""
 
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         window = 0 if slow else 1000
@@ -536,7 +538,7 @@ def test_a_client_that_resumes_where_it_was_hears_everything_once(steps: list[st
     with_desk(test)
 
 
-def test_a_thousand_watches_on_one_stream_are_each_told_of_their_own_key() -> None:
+def test_many_watches_on_one_stream_each_receive_their_own_key() -> None:
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         stream = desk.open(nursery, "Watch/Watch")
         for number in range(1000):
@@ -551,7 +553,7 @@ def test_a_thousand_watches_on_one_stream_are_each_told_of_their_own_key() -> No
 
 
 def put_forty_at_once(desk: Desk) -> list[bytes]:
-    """Keys that one revision puts; what they are called."""
+    """Put 40 keys in one revision and return their names."""
     names = [b"k%02d" % number for number in range(40)]
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=name)) for name in names]
     desk.ask("KV/Txn", rpc.TxnRequest(success=puts))
@@ -559,7 +561,7 @@ def put_forty_at_once(desk: Desk) -> list[bytes]:
 
 
 @pytest.mark.parametrize("turns", range(40))
-def test_a_revision_of_very_many_events_is_read_in_turns_and_told_whole(
+def test_large_revision_is_read_incrementally_and_delivered_whole(
     turns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (stores, watches):
@@ -587,13 +589,13 @@ def test_a_revision_of_very_many_events_is_read_in_turns_and_told_whole(
         expected.append((b"k-last", 4, True))
         assert found == expected[: len(found)] and len(found) in (0, 80, 81)
         await trio.lowlevel.checkpoint()
-        assert desk.member.machine.store.scrub(1000), "nothing is pinned any more"
+        assert desk.member.machine.store.scrub(1000), "no revision may remain pinned"
 
     with_desk(test)
 
 
 @pytest.mark.parametrize("many", [0, 1, 9, 1000])
-def test_whom_very_many_events_concern_hears_of_all_of_them_and_nobody_else(
+def test_large_batch_is_delivered_to_exactly_the_matching_watches(
     many: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_hub, "_MANY_EVENTS", many)
@@ -603,7 +605,7 @@ def test_whom_very_many_events_concern_hears_of_all_of_them_and_nobody_else(
         ranges = [(b"b", b"c"), (b"b05", b""), (b"a", b"b"), (b"c", b"\0"), (b"b04", b"b06"), (b"a", b"\0")]
         for key, end in ranges:
             await started(stream, create(key, range_end=end))
-        desk.put(b"b99")  # still queued when the others come
+        desk.put(b"b99")  # still queued when the batch arrives
         names = [b"b%02d" % number for number in range(10)]
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=name)) for name in reversed(names)]
         desk.ask("KV/Txn", rpc.TxnRequest(success=puts))
@@ -623,7 +625,7 @@ def test_whom_very_many_events_concern_hears_of_all_of_them_and_nobody_else(
 
 
 def overwrite_and_compact(desk: Desk, shelf: Shelf, *keys: bytes) -> int:
-    """Have all but the newest records of these keys dropped; the revision of the compaction."""
+    """Overwrite these keys, compact away their old records, and return the compaction revision."""
     for key in keys:
         revision: int = desk.put(key).header.revision
     desk.ask("KV/Compact", rpc.CompactionRequest(revision=revision))
@@ -631,15 +633,15 @@ def overwrite_and_compact(desk: Desk, shelf: Shelf, *keys: bytes) -> int:
     return revision
 
 
-def test_a_slow_watch_of_which_a_compaction_took_some_values_is_told_so() -> None:
-    """Though the first value it is to be told is in memory again, as somebody else has read it."""
+def test_slow_watch_is_cancelled_if_any_pending_value_is_compacted() -> None:
+    """This holds even if the first pending value is cached because another request read it."""
 
     async def test(desk: Desk, nursery: trio.Nursery) -> None:
         shelf = Shelf(desk.member.machine.store, resident_bytes=300)
         stream = desk.open(nursery, "Watch/Watch", window=0)
         await started(stream, create(range_end=b"l"))
         desk.put(b"k0")
-        await desk.world.clock.sleep(0.01)  # its response waits until the client reads
+        await desk.world.clock.sleep(0.01)  # its response blocks until the client reads
         for key in (b"k1", b"k2"):
             desk.put(key, b"v" * 200)
         shelf.commit()
@@ -654,7 +656,7 @@ def test_a_slow_watch_of_which_a_compaction_took_some_values_is_told_so() -> Non
 
 
 @pytest.mark.parametrize("turns", range(12))
-def test_what_a_synced_watch_is_told_is_not_compacted_meanwhile(
+def test_compaction_during_delivery_cannot_corrupt_a_response(
     turns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watches, "PAGE_KEYS", 4)
@@ -677,9 +679,7 @@ def test_what_a_synced_watch_is_told_is_not_compacted_meanwhile(
 
 
 @pytest.mark.parametrize("turns", range(40))
-def test_a_snapshot_that_replaces_what_a_watch_is_reading_costs_it_no_event(
-    turns: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_snapshot_install_during_catch_up_loses_no_event(turns: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (stores, watches):
         monkeypatch.setattr(module, "PAGE_KEYS", 4)
 
@@ -709,7 +709,7 @@ def test_a_snapshot_that_replaces_what_a_watch_is_reading_costs_it_no_event(
 
 
 @pytest.mark.parametrize("turns", range(30))
-def test_a_watch_that_takes_the_id_of_a_cancelled_one_hears_its_own_events_only(
+def test_watch_that_reuses_a_cancelled_id_gets_only_its_own_events(
     turns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (stores, watches):

@@ -1,9 +1,9 @@
-"""Asks a real etcd what ``answers.jsonl`` asks, in order, and writes down what it answers.
+"""Replay the requests of ``answers.jsonl`` against a real etcd and record its responses.
 
     python tests/net/server/v2/record.py [etcd]
 
-Each line is one request to a fresh etcd of one member with ``--enable-v2``, and its answer. Indexes are the
-same in every recording: what runs out has run out before the next request.
+Each line holds one request to a new single-member etcd with ``--enable-v2``, and its response. Indexes are
+the same in every recording, because the script waits for expiries before the next request.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PORT = 2379
 
 
 def ask(asked: dict[str, Any]) -> dict[str, Any]:
-    """One request on a connection of its own."""
+    """Send one request on a new connection."""
     connection = http.client.HTTPConnection("127.0.0.1", PORT, timeout=10)
     try:
         connection.request(asked["method"], asked["path"], asked.get("body"), asked.get("headers", {}))
@@ -40,7 +40,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         server = subprocess.Popen([program, "--enable-v2", "--data-dir", f"{folder}/data"])
         try:
-            time.sleep(3)  # until it has said its name and the cluster's version
+            time.sleep(3)  # until etcd has published its name and the cluster version
             lines = []
             for one in asked:
                 lines.append(json.dumps({"asked": one, "told": ask(one)}, ensure_ascii=False))

@@ -1,4 +1,4 @@
-"""API 2 on whole members in a simulated world: what one member is told, all of them know and tell."""
+"""The v2 API on a simulated cluster: replication, watches, expiry and malformed requests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Test = Callable[[SimWorld, Cluster], Awaitable[None]]
 
 
 def in_cluster(test: Test, seed: int = 1, **options: object) -> None:
-    """Run a test as the omniscient observer of three members with API 2."""
+    """Run a test against 3 simulated members with the v2 API enabled."""
     sim = SimWorld(seed, ())
     cluster = Cluster(sim, 3, options={"enable_v2": True, **options})
 
@@ -39,7 +39,7 @@ def client(sim: SimWorld, member: str) -> V2Client:
     return V2Client(sim.world_for("client"), member)
 
 
-def test_a_write_to_one_member_is_read_on_the_others() -> None:
+def test_write_is_readable_on_other_members() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one, client(sim, "n3") as other:
             written = await one.ask("PUT", "/a/b", value="1 + 1 = ü")
@@ -51,7 +51,7 @@ def test_a_write_to_one_member_is_read_on_the_others() -> None:
     in_cluster(test)
 
 
-def test_a_watcher_on_another_member_is_told_of_writes_and_of_the_end() -> None:
+def test_watcher_on_other_member_sees_writes_and_expiry() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         told: list[V2Reply] = []
 
@@ -78,10 +78,10 @@ def test_a_watcher_on_another_member_is_told_of_writes_and_of_the_end() -> None:
     in_cluster(test)
 
 
-def test_a_long_listing_is_made_beside_the_loop_and_is_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offloaded_listing_equals_inline_listing(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one:
-            await sim.sleep(3)  # until all members have said their names
+            await sim.sleep(3)  # until all members have published their names
             for number in range(12):
                 await one.ask("PUT", f"/d{number % 3}/{number}", value="x", ttl=99 + number)
             asked = product(("/", "/d1", "/d1/4", "/none"), ("true", "false"), ("true", "false"))
@@ -96,7 +96,7 @@ def test_a_long_listing_is_made_beside_the_loop_and_is_the_same(monkeypatch: pyt
     in_cluster(test)
 
 
-def test_a_crowd_that_asks_for_long_listings_costs_one_copy_of_the_tree(
+def test_concurrent_large_listings_hold_one_tree_copy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     copies: list[weakref.ref[Tree]] = []
@@ -134,14 +134,14 @@ def test_a_crowd_that_asks_for_long_listings_costs_one_copy_of_the_tree(
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_key_ends_in_time_though_its_leader_dies(seed: int) -> None:
+def test_key_expires_on_time_after_leader_crash(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = cluster.leader()
         assert leader is not None
         other = next(name for name in cluster.names if name != leader)
         async with client(sim, other) as one:
             await one.ask("PUT", "/a", value="x", ttl=5)
-            await sim.sleep(0.2)  # until all have heard that it is committed: they count from then on
+            await sim.sleep(0.2)  # until all members learn of the commit, which starts their TTL timers
             sim.kill(leader)
             await sim.sleep(4.3)
             assert (await one.ask("GET", "/a", quorum="true")).status == 200
@@ -152,7 +152,7 @@ def test_a_key_ends_in_time_though_its_leader_dies(seed: int) -> None:
 
 
 async def put_raw(sim: SimWorld, target: str, head: str, body: str) -> int:
-    """A PUT in one piece, as a client of another make sends it; the status, 0 without an answer."""
+    """Send a raw PUT in one write; return the status, or 0 if there is no response."""
     connection = await sim.world_for("client").net.connect("n1", 2379)
     data = body.encode()
     lines = f"PUT {target} HTTP/1.1\r\nHost: n1\r\n{head}Content-Length: {len(data)}\r\n\r\n"
@@ -165,7 +165,7 @@ async def put_raw(sim: SimWorld, target: str, head: str, body: str) -> int:
 @pytest.mark.parametrize(
     "kind", ["application/x-www-form-urlencoded; charset=UTF-8", "Application/X-WWW-Form-Urlencoded"]
 )
-def test_a_form_is_one_however_its_type_is_written(kind: str) -> None:
+def test_form_content_type_variants_are_accepted(kind: str) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         await put_raw(sim, "/v2/keys/a", f"Content-Type: {kind}\r\n", "value=x")
         async with client(sim, "n1") as one:
@@ -174,7 +174,7 @@ def test_a_form_is_one_however_its_type_is_written(kind: str) -> None:
     in_cluster(test)
 
 
-def test_letters_in_a_url_that_are_not_escaped_are_kept() -> None:
+def test_unescaped_utf8_in_url_is_preserved() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         assert await put_raw(sim, "/v2/keys/a?value=ü", "", "") == 201
         assert await put_raw(sim, "/v2/keys/größe?value=ü", "", "") == 201
@@ -185,7 +185,7 @@ def test_letters_in_a_url_that_are_not_escaped_are_kept() -> None:
     in_cluster(test)
 
 
-def test_of_two_writes_at_once_the_later_one_says_when_a_key_ends() -> None:
+def test_last_of_concurrent_writes_determines_ttl() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async def put(path: str, ttl: int) -> None:
             async with client(sim, "n1") as one:
@@ -209,7 +209,7 @@ def test_of_two_writes_at_once_the_later_one_says_when_a_key_ends() -> None:
 JSON = "Content-Type: application/json\r\n"
 
 
-def test_a_change_of_users_without_a_leader_is_refused_and_the_member_goes_on() -> None:
+def test_user_change_without_leader_fails_without_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         for name in ("n2", "n3"):
             sim.kill(name)
@@ -218,7 +218,7 @@ def test_a_change_of_users_without_a_leader_is_refused_and_the_member_goes_on() 
     in_cluster(test)
 
 
-def test_json_that_nests_too_deeply_is_refused_and_the_member_goes_on() -> None:
+def test_deeply_nested_json_is_rejected_without_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         body = '{"x":' + "[" * 5000 + "]" * 5000 + "}"
         for path in ("auth/users/a", "auth/roles/a", "members/1"):
@@ -227,7 +227,7 @@ def test_json_that_nests_too_deeply_is_refused_and_the_member_goes_on() -> None:
     in_cluster(test)
 
 
-def test_credentials_that_are_no_text_are_refused_and_the_member_goes_on() -> None:
+def test_non_text_credentials_are_rejected_without_crash() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         assert await put_raw(sim, "/v2/auth/users/root", JSON, '{"user":"root","password":"b"}') == 201
         assert await put_raw(sim, "/v2/auth/enable", "", "") == 200
@@ -236,7 +236,7 @@ def test_credentials_that_are_no_text_are_refused_and_the_member_goes_on() -> No
     in_cluster(test)
 
 
-def test_keys_end_together_though_their_names_are_too_long_for_one_request() -> None:
+def test_keys_expire_when_their_paths_exceed_request_limit() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one:
             for number in range(30):
@@ -255,13 +255,13 @@ def test_keys_end_together_though_their_names_are_too_long_for_one_request() -> 
 
 
 async def _exchange(connection: Connection, line: str, headers: str = "", body: str = "") -> str:
-    """What comes back for one request; its status comes first."""
+    """Send one request and return the response, starting at its status code."""
     head = f"{line} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {len(body)}\r\n\r\n"
     await connection.send_all((head + body).encode())
     return (await connection.receive(65536)).decode().removeprefix("HTTP/1.1 ")
 
 
-def test_the_same_request_again_and_again_is_answered_from_what_is_there_then() -> None:
+def test_repeated_get_never_returns_stale_cached_response() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as other:
             read = await sim.world_for("client").net.connect("n1", 2379)
@@ -281,7 +281,7 @@ def test_the_same_request_again_and_again_is_answered_from_what_is_there_then() 
     in_cluster(test)
 
 
-def test_who_was_served_without_a_name_is_refused_once_names_are_asked_for() -> None:
+def test_enabling_auth_rejects_existing_anonymous_connection() -> None:
     root = "Authorization: Basic cm9vdDpy\r\n"
     nothing = '{"role":"guest","revoke":{"kv":{"read":["/*"],"write":["/*"]}}}'
 

@@ -1,4 +1,4 @@
-"""Thousands of clients may wait for one key of API 2."""
+"""v2 watch dispatch with thousands of watchers on one key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tercet.net.server.fanout import TOLD_AT_ONCE
 from tercet.net.server.v2.watch import Watchers
 
 
-async def test_a_crowd_that_waits_for_a_key_is_told_in_turns_and_everybody_of_the_first_event() -> None:
+async def test_fanout_is_incremental_and_every_watcher_gets_first_event() -> None:
     store = V2Store()
     watchers = Watchers(lambda: store)
     told: list[bytes] = []
@@ -29,7 +29,7 @@ async def test_a_crowd_that_waits_for_a_key_is_told_in_turns_and_everybody_of_th
         nursery.start_soon(watchers.run)
         await trio.testing.wait_all_tasks_blocked()
         put("first")
-        assert len(told) == TOLD_AT_ONCE - 1  # and the stream; the rest when others have had their turn
+        assert len(told) == TOLD_AT_ONCE - 1  # plus the stream; the rest follow after a yield
         put("second")
         assert len(told) == TOLD_AT_ONCE - 1
         await trio.testing.wait_all_tasks_blocked()
@@ -39,7 +39,7 @@ async def test_a_crowd_that_waits_for_a_key_is_told_in_turns_and_everybody_of_th
         nursery.cancel_scope.cancel()
 
 
-def test_a_stream_is_told_of_all_that_one_batch_has_done() -> None:
+def test_stream_receives_all_events_of_a_batch() -> None:
     store = V2Store()
     watchers = Watchers(lambda: store)
     stream = watchers.enter("/", recursive=True, from_index=0, once=False)

@@ -1,0 +1,84 @@
+"""MkDocs hooks: generate the API and CLI references, and include pages that live outside ``docs/``.
+
+Links in the Markdown sources are relative to the repository, so that they work in a checkout. These hooks
+copy every linked file into the site and rewrite the links. A link to a missing file fails the strict build.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import click
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files, InclusionLevel
+
+import tercet
+from tercet.__main__ import COMMANDS, SIM_COMMANDS
+
+ROOT = Path(__file__).parent.parent
+_LINK = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Add the generated pages, and every file of the repository that a page links to."""
+    pending = ["README.md", *(f"docs/{page.src_uri}" for page in files.documentation_pages())]
+    seen = set(pending)
+
+    def relink(source: str, link: str) -> str:
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(source), link))
+        if target not in seen and (ROOT / target).is_file():
+            seen.add(target)
+            pending.append(target)
+        return posixpath.relpath(_site_path(target), posixpath.dirname(_site_path(source)))
+
+    while pending:
+        source = pending.pop()
+        content: str | bytes = (ROOT / source).read_bytes()
+        if source.endswith(".md"):
+            content = _LINK.sub(lambda link, source=source: relink(source, link[0]), content.decode())
+        if (previous := files.get_file_from_path(_site_path(source))) is not None:
+            files.remove(previous)
+        inclusion = InclusionLevel.INCLUDED if source.startswith("docs/") else InclusionLevel.NOT_IN_NAV
+        files.append(File.generated(config, _site_path(source), content=content, inclusion=inclusion))
+    files.append(File.generated(config, "reference/api.md", content=_api_reference()))
+    files.append(File.generated(config, "reference/cli.md", content=_cli_reference()))
+    return files
+
+
+def _site_path(source: str) -> str:
+    return "index.md" if source == "README.md" else source.removeprefix("docs/")
+
+
+def _api_reference() -> str:
+    names = [name for name in tercet.__all__ if not name.startswith("_")]
+    names.sort(key=lambda name: (name != "connect", name != "Client", name.lower()))
+    entries = "\n\n".join(f"::: tercet.{name}" for name in names)
+    return f"# Python API\n\nAll other modules of `tercet` are internal and may change.\n\n{entries}\n"
+
+
+def _cli_reference() -> str:
+    sections = [_program_help("tercet")]
+    for prefix, commands in (("tercet", COMMANDS), ("tercet sim", SIM_COMMANDS)):
+        for name, (module, attribute) in commands.items():
+            sections += _click_help(f"{prefix} {name}", getattr(import_module(module), attribute))
+    sections += map(_program_help, ("tercetctl", "tercetutl"))
+    body = "\n\n".join(f"## {title}\n\n```text\n{text.strip()}\n```" for title, text in sections)
+    return f"# Command line\n\nThis page is generated from the output of `--help`.\n\n{body}\n"
+
+
+def _program_help(program: str) -> tuple[str, str]:
+    path = Path(sys.executable).with_name(program)
+    return program, subprocess.check_output([path, "--help"], stderr=subprocess.STDOUT, text=True)
+
+
+def _click_help(title: str, command: click.Command) -> Iterator[tuple[str, str]]:
+    yield title, command.get_help(click.Context(command, info_name=title, terminal_width=100))
+    if isinstance(command, click.Group):
+        for name, subcommand in command.commands.items():
+            yield from _click_help(f"{title} {name}", subcommand)

@@ -1,0 +1,93 @@
+site_name: Tercet
+site_description: An etcd-compatible key-value cluster in Python that also runs in a deterministic simulator
+site_dir: build/site
+use_directory_urls: false
+strict: true
+exclude_docs: |
+  site_hooks.py
+  __pycache__/
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # the site loads nothing from other hosts
+  features: [navigation.sections, navigation.footer, content.code.copy, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+
+hooks: [docs/site_hooks.py]
+
+markdown_extensions:
+  - admonition
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            docstring_options: {warnings: false}
+            filters: ["!^_"]
+            members_order: source
+            separate_signature: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Overview: index.md
+  - Tutorials:
+      - Build and test a replicated service: tutorial.md
+      - Test your code in the simulator: testing.md
+      - Implement Raft yourself: lab.md
+      - Examples:
+          - Overview: examples/README.md
+          - Exclusive backup: examples/backup.md
+          - Leader-elected scheduler: examples/scheduler.md
+          - Job queue: examples/jobs.md
+          - Service registry: examples/services.md
+          - Load balancer: examples/balancer.md
+          - Notifications: examples/news.md
+          - Barrier: examples/parts.md
+          - Bank transfers: examples/bank.md
+  - How-to guides:
+      - Run a cluster: operations.md
+      - Runbooks: runbooks.md
+      - Deploy with systemd or containers: packaging/README.md
+      - Authentication: auth.md
+      - Back up, restore and migrate: snapshots.md
+      - Web console: console.md
+      - Python client: client.md
+      - Replicated state machines: state-machines.md
+      - Embed a member: embed.md
+      - Run fault-injection campaigns: campaigns.md
+      - Check recorded histories: histories.md
+      - Teach with lessons and traces: teaching.md
+  - Reference:
+      - Python API: reference/api.md
+      - Command line: reference/cli.md
+      - Differences from etcd: reference/etcd-differences.md
+      - Supported platforms: reference/platforms.md
+      - v2 API: v2-api.md
+      - Faults and workloads: faults.md
+      - Limits: reference/limits.md
+      - WAL format: log-format.md
+      - Names in Raft, etcd and Tercet: reference/names.md
+      - Glossary: reference/glossary.md
+      - Changelog: CHANGELOG.md
+  - Explanation:
+      - Architecture: architecture.md
+      - Raft: raft.md
+      - Structured concurrency: structured-concurrency.md
+      - Storage: storage.md
+      - Performance: performance.md
+      - Bugs found: found.md
+  - Contributing: CONTRIBUTING.md

@@ -1,0 +1,154 @@
+"""Batched calls: each succeeds or fails independently, unless the whole batch is rejected."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tercet.core.command import Command
+from tercet.core.errors import CannotApply, Rejected
+from tercet.core.machine import ApplyResult, Machine
+from tercet.core.rpc_errors import MACHINE_CHANGED, RpcError, Status
+from tercet.core.statemachine.batch import CALLS_MAX, TOGETHER
+from tercet.core.statemachine.declare import StateMachine, command
+from tercet.core.wire.proto import machines_pb2 as rpc
+
+from .ledger import Bank, BankOfVersion2, announce, answer, apply, ask, call, many, member_with
+
+
+def call_together(machine: Machine, *calls: rpc.CallRequest) -> ApplyResult:
+    """Apply the calls as one batch entry."""
+    entry = machine.custom.together(many(*calls))
+    return apply(machine, Command.MACHINE_CALL, entry.SerializeToString())
+
+
+def outcomes(outcome: ApplyResult) -> list[tuple[str, int, str]]:
+    """Return the result, status code and error message of each call in a batch."""
+    assert outcome.error is None
+    found: list[tuple[str, int, str]] = []
+    for answers in rpc.CallManyResponse.FromString(outcome.body).answers:
+        refused = {one.place: (one.code, one.message) for one in answers.refusals}
+        found += [(one, *refused.get(place, (0, ""))) for place, one in enumerate(answers.results)]
+    return found
+
+
+def alone(machine: Machine, calls: Sequence[rpc.CallRequest]) -> list[tuple[str, int, str]]:
+    """Apply each call as a separate entry; return the same form as ``outcomes``."""
+    found = [call(machine, f"{one.machine}.{one.method}", one.arguments) for one in calls]
+    return [
+        ("", one.error.code, one.error.message) if one.error is not None else (answer(one), 0, "")
+        for one in found
+    ]
+
+
+def test_batched_calls_succeed_or_fail_independently() -> None:
+    machine, one_by_one = member_with(Bank), member_with(Bank)
+    calls = [
+        ask("bank.deposit", '["ann", 5]'), ask("bank.deposit", '["ann", -6]'), ask("bank.deposit", '["bob"]'),
+        ask("bank.close", '["ann"]'), ask("bank.close", '["ann"]'), ask("bank.deposit", "[]"),
+        ask("bank.deposit", '{"name": "ann"}'),
+    ]  # fmt: skip
+    found = outcomes(call_together(machine, *calls))
+    assert found == alone(one_by_one, calls)
+    assert [code for _, code, _ in found] == [0, 9, 0, 0, 9, 3, 0]
+    assert machine.query_custom(ask("bank.names")) == one_by_one.query_custom(ask("bank.names"))
+
+
+class Till(StateMachine):
+    """Has fields that may be cached between the calls of a batch, and fields that must not be."""
+
+    cents: int = 0
+    rate: float = 1.5
+    notes: list[int]
+
+    @command
+    def take(self, cents: int) -> int:
+        """Add cents; fail after the change if the amount is too large."""
+        self.cents += cents
+        if cents > 8:
+            raise Rejected("too much")
+        return self.cents
+
+    @command
+    def note(self, cents: int) -> tuple[int, float, list[int]]:
+        """Add cents and record the amount."""
+        found = self.cents, self.rate, self.notes
+        self.rate = cents  # must be read back as a float
+        self.notes = [*self.notes, cents]
+        self.take(cents)
+        return found
+
+    @command
+    def look_again(self, cents: int) -> int:
+        """Delete the cached attribute, which discards the change."""
+        self.cents += cents
+        del self.cents
+        return self.cents
+
+
+@given(st.lists(st.tuples(
+    st.sampled_from(["take", "note", "look_again"]), st.sampled_from([1, 2, 9, 1 << 62, 1 << 63])
+), min_size=1, max_size=12))  # fmt: skip
+def test_batch_is_equivalent_to_separate_entries(steps: list[tuple[str, int]]) -> None:
+    machine, one_by_one = member_with(Till), member_with(Till)
+    calls = [ask(f"till.{name}", f"[{cents}]") for name, cents in steps]
+    one_run = rpc.CallManyRequest()
+    for name, several in groupby(calls, key=lambda one: one.method):
+        one_run.calls.add(machine="till", method=name, arguments=[one.arguments for one in several])
+    entry = machine.custom.together(one_run).SerializeToString()
+    assert outcomes(apply(machine, Command.MACHINE_CALL, entry)) == alone(one_by_one, calls)
+    assert machine.custom.rows() == one_by_one.custom.rows()
+
+
+def test_batch_with_outdated_version_applies_nothing() -> None:
+    machine = member_with(BankOfVersion2)
+    before = machine.custom.rows()
+    calls = [ask("bank.deposit", '["ann", 1]'), ask("bank.deposit", '["ann", 1]')]
+    calls[0].version, calls[1].version = 2, 1
+    entry = rpc.CallRequest(machine=TOGETHER, version=1, together=many(*calls)).SerializeToString()
+    assert apply(machine, Command.MACHINE_CALL, entry).error == MACHINE_CHANGED
+    assert machine.custom.rows() == before
+
+
+@pytest.mark.parametrize(("names", "code", "said"), [
+    ([], Status.INVALID_ARGUMENT, "a batch must have 1 to 1024 calls, got 0"),
+    (["bank.deposit"] * (CALLS_MAX + 1), Status.INVALID_ARGUMENT, "got 1025"),
+    (["bank.deposit", "bank.names"], Status.INVALID_ARGUMENT, "bank.names is a query and cannot be batched"),
+    (["bank.deposit", "bank.rob"], Status.NOT_FOUND, "bank has no command or query 'rob'"),
+])  # fmt: skip
+def test_invalid_batch_is_rejected(names: list[str], code: Status, said: str) -> None:
+    with pytest.raises(RpcError) as raised:
+        member_with(Bank).custom.together(many(*map(ask, names)))
+    assert raised.value.code == code and said in raised.value.message
+
+
+def test_batches_require_support_from_all_members() -> None:
+    """An older member has the same state machines, but would diverge at a batch entry."""
+    machine = member_with(Bank, members=2)
+    older = {name: version for name, version in machine.custom.having().items() if name != TOGETHER}
+    announce(machine, 2, older)
+    assert machine.custom.version_for(ask("bank.deposit", '["ann"]')) == 1
+    with pytest.raises(RpcError, match="not all members support batched calls yet"):
+        machine.custom.together(many(ask("bank.deposit", '["ann"]')))
+    announce(machine, 2)
+    assert call_together(machine, ask("bank.deposit", '["ann"]')).error is None
+
+
+def test_batch_in_old_wire_format_is_rejected() -> None:
+    """The client then falls back to single calls, as it does when an older member rejects the new format."""
+    older = rpc.CallManyRequest.FromString(b'\n\x18\n\x04bank\x12\x07deposit\x1a\x07["ann"]')
+    with pytest.raises(RpcError, match="got 0"):
+        member_with(Bank).custom.together(older)
+    assert many(ask("bank.deposit")).SerializeToString()[0] >> 3 != 1, "older members read calls from field 1"
+
+
+def test_batch_for_missing_state_machine_stops_member() -> None:
+    machine = member_with(Bank)
+    entry = machine.custom.together(many(ask("bank.deposit", '["ann"]'))).SerializeToString()
+    machine.custom.definitions.clear()
+    with pytest.raises(CannotApply, match=r"entry 2 calls bank\.deposit of version 1"):
+        apply(machine, Command.MACHINE_CALL, entry)

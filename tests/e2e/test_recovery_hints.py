@@ -1,0 +1,132 @@
+"""Recovery from disk corruption: the commands that the error message suggests work verbatim."""
+
+from __future__ import annotations
+
+import base64
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from .processes import PATIENCE, PATIENT, Cluster, Member, environment, wait_until
+
+
+def flip(path: Path, text: bytes) -> None:
+    """Flip one bit in every occurrence of ``text``, because a database also contains stale pages."""
+    data = path.read_bytes()
+    assert text in data
+    path.write_bytes(data.replace(text, bytes([text[0] ^ 1]) + text[1:]))
+
+
+def log_of(member: Member) -> Path:
+    return min((member.data_dir / "member" / "wal").glob("*.wal"))
+
+
+def refused(member: Member) -> str:
+    """Start a member that must fail, and return its error message."""
+    before = len(member.log)
+    member.start()
+    assert member.process is not None and member.process.wait(PATIENCE) == 1
+    return "\n".join(line for line in member.log[before:].splitlines() if not line.startswith("{"))
+
+
+def follow(member: Member, message: str) -> str:
+    """Run the commands in a message. The last one starts the member; return the output of the others."""
+    *steps, start = [shlex.split(line) for line in re.findall(r"^  (.*)$", message, re.MULTILINE)]
+    said = ""
+    for step in steps:
+        done = subprocess.run(
+            step, env=environment() | PATIENT, capture_output=True, text=True, timeout=PATIENCE
+        )
+        assert done.returncode == 0, f"{step}: {done.stderr}"
+        said += done.stdout + done.stderr
+    member.program, member.arguments = start[:1], start[1:]
+    member.start()
+    return said
+
+
+def text(value: str) -> str:
+    return base64.b64encode(value.encode()).decode()
+
+
+def put(member: Member, key: str, value: str) -> None:
+    assert member.http("/v3/kv/put", {"key": text(key), "value": text(value)}) is not None
+
+
+def get(member: Member, key: str) -> bytes:
+    return base64.b64decode(member.http("/v3/kv/range", {"key": text(key)})["kvs"][0]["value"])
+
+
+def status_of(member: Member) -> subprocess.CompletedProcess[str]:
+    """Run ``snapshot status`` on the member's data directory."""
+    program = Path(sys.executable).with_name("tercetutl")
+    command = [program, "snapshot", "status", member.data_dir]
+    return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=PATIENCE)
+
+
+def test_single_member_recovers_from_a_corrupt_wal_and_backend(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        [member] = cluster.members
+        put(member, "first", "one")
+        put(member, "second", "two")
+        assert "the data directory is in use" in status_of(member).stderr
+        assert member.stop() == 0
+        assert status_of(member).stdout.split(", ")[1] == "3"
+        flip(log_of(member), b"one")
+        message = refused(member)
+        assert "The database is intact up to revision 3;" in message
+        follow(member, message)
+        cluster.wait_healthy()
+        assert [get(member, key) for key in ("first", "second")] == [b"one", b"two"]
+
+        put(member, "third", "three")
+        assert member.stop() == 0
+        flip(log_of(member), b"three")
+        flip(member.data_dir / "member" / "backend", b"one")
+        message = refused(member)
+        assert "The database is also corrupt." in message
+        assert "values of these keys are damaged: 'first', 'second'" in follow(member, message)
+        cluster.wait_healthy()
+        assert [get(member, key) for key in ("first", "second")] == [b"nne", b"two"]
+
+
+def test_member_with_lost_data_rejoins_with_the_suggested_commands(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 3, flags=["--strict-reconfig-check=false"]) as cluster:
+        member = cluster.members[2]
+        put(member, "key", "value")
+        member.stop(signal.SIGKILL)
+        shutil.rmtree(member.data_dir)
+        message = refused(member)
+        assert f"If the member's data is not in {member.data_dir}, point" in message
+        follow(member, message)
+        cluster.wait_healthy()
+        assert get(member, "key") == b"value"
+
+
+def test_corrupt_member_is_identified_and_replaced_after_a_full_restart(tmp_path: Path) -> None:
+    """The initial corruption check must not blame the healthy members for one member's bad byte."""
+    flags = ["--experimental-initial-corrupt-check", "--strict-reconfig-check=false"]  # no waiting
+    with Cluster(tmp_path, 3, flags=flags) as cluster:
+        member = cluster.members[2]
+        put(member, "key", "value")
+        backend = member.data_dir / "member" / "backend"
+        known = [b"value", *(other.endpoint.encode() for other in cluster.members)]
+        wait_until(
+            "the backend has the key and the members",
+            lambda: all(one in backend.read_bytes() for one in known),
+        )
+        for one in cluster.members:
+            one.stop(signal.SIGKILL)
+        flip(backend, b"value")
+        for one in cluster.members[:2]:
+            one.start()
+        message = refused(member)
+        assert "does not match its checksum" in message
+        assert "The other members have all the data." in message
+        cluster.wait_healthy(cluster.members[:2])
+        follow(member, message)
+        cluster.wait_healthy()
+        assert get(member, "key") == b"value"

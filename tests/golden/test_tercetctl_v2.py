@@ -1,0 +1,28 @@
+"""Run tercetctl in v2 API mode against real etcd and compare its output with the etcdctl recordings."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from .replay import compared, play
+
+GROUPS = ("c2_cluster", "c2_down", "m2_auth", "m2_keys", "m2_watch", "m2_help")
+
+pytestmark = pytest.mark.needs("etcd")
+
+
+@pytest.fixture(scope="module")
+def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Record every group with tercetctl."""
+    folder = tmp_path_factory.mktemp("tercetctl2")
+    play(folder, GROUPS, "--etcdctl", f"{shlex.quote(sys.executable)} -m tercet.net.cli.ctl")
+    return folder
+
+
+@pytest.mark.parametrize("group", GROUPS)
+def test_tercetctl_v2_output_matches_etcdctl(recorded: Path, group: str) -> None:
+    assert compared(recorded, group) == {}

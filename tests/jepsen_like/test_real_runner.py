@@ -1,0 +1,298 @@
+"""Campaigns on real processes, with the same clients, checkers and reports as simulated ones."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Mapping
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import trio
+from click.testing import CliRunner
+
+import tercet
+from tercet.core.rpc_errors import RpcRejected, Status
+from tercet.jepsen_like.campaign.commands import campaign
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.jepsen_like.campaign.store import load_outcomes, load_run
+from tercet.jepsen_like.real import runner
+from tercet.jepsen_like.real.flags import draw_flags, flags_of_fields
+from tercet.jepsen_like.real.processes import NeverStarted
+from tercet.jepsen_like.real.runner import RealRun, require_possible, run_against
+from tercet.jepsen_like.real.shrink import shrink_for_real
+from tercet.jepsen_like.real.world import Members
+from tercet.jepsen_like.testing.local_cluster import LocalCluster
+from tercet.jepsen_like.workloads.features.registry import FEATURES
+from tercet.net.cli.server.command_line import parse
+from tercet.net.client.rpc import RpcClient
+from tercet.reports.run.report import write_report
+from tercet.sim.faults.catalog import LEADER, Fault
+from tercet.sim.faults.operator import CONFIGURATIONS
+
+SCHEDULE = (
+    Fault(600, "isolate-leader", 1500, (LEADER,)),  # first, while there is certainly a leader
+    Fault(1500, "compact", 500, ("n2",), 5),
+    Fault(2200, "kill", 500, ("n1",)),
+    Fault(2300, "one-way", 500, ("n2", "n3")),
+    Fault(3200, "pause", 300, ("n3",)),
+    Fault(3500, "move-leader", 0, ("n2",)),
+    Fault(3600, "rot", 0, ("n1",)),
+)
+GREEDY = """
+async def client(db, chance):
+    await db.put("a", "b")
+
+async def check(db):
+    assert await db.get("a") is None, "the key exists"
+"""
+
+
+@pytest.mark.needs("etcd")
+def test_etcd_passes_under_a_fault_schedule(tmp_path: Path) -> None:
+    # No watches, because etcd 3.4 is known to miss events after a compaction.
+    plan = Plan(seed=3, nodes=3, seconds=4.0, schedule=SCHEDULE, against="etcd", profile="register")
+    (outcome,) = run_against([plan], tmp_path)
+    assert outcome.verdict == "valid", outcome.reason
+    assert outcome.faults_fired == {fault.kind: 1 for fault in SCHEDULE}
+    assert outcome.operations > 20
+    assert load_outcomes(tmp_path) == [outcome]
+
+
+@pytest.mark.needs("etcd")
+def test_rolling_restart_moves_each_member_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    moved: list[str] = []
+    move = Members.move
+
+    def spy(self: Members, name: str) -> None:
+        moved.append(name)
+        move(self, name)
+
+    monkeypatch.setattr(Members, "move", spy)
+    schedule = (Fault(300, "rolling-restart", 0, (), 1),)
+    plan = Plan(seed=3, nodes=3, seconds=1.0, schedule=schedule, against="etcd", profile="register")
+    (outcome,) = run_against([plan], tmp_path)
+    assert outcome.verdict == "valid", outcome.reason
+    assert moved == ["n1", "n2", "n3"]
+
+
+def test_members_get_the_flags_that_features_need(tmp_path: Path) -> None:
+    """Without the retention flag nothing is compacted, which the auto-compaction workload reports."""
+    plan = Plan(
+        seed=3, nodes=1, seconds=2.0, schedule=(), against=f"{sys.executable} -m tercet", profile="register",
+        features=("auto-compaction",),
+    )  # fmt: skip
+    (outcome,) = run_against([plan], tmp_path)
+    assert outcome.verdict == "valid", outcome.reason
+
+
+@pytest.mark.parametrize(
+    "fields", [*CONFIGURATIONS, FEATURES["auto-compaction"].options, FEATURES["tokens"].options]
+)
+def test_restart_flags_parse_to_the_requested_fields(fields: Mapping[str, Any]) -> None:
+    flags = flags_of_fields(fields, (sys.executable, "-m", "tercet"))
+    config = parse(flags, {}).config
+    assert flags
+    changed = {name: value for name, value in fields.items() if getattr(config, name) == value}
+    assert len(changed) == len(flags)
+
+
+def test_flag_is_not_passed_under_both_its_old_and_new_name(tmp_path: Path) -> None:
+    """etcd 3.6 supports both names and fails to start if it gets both."""
+    program = tmp_path / "etcd-3.6"
+    program.write_text("#!/bin/sh\necho ' --compaction-batch-limit --experimental-compaction-batch-limit'\n")
+    program.chmod(0o755)
+    drawn = {name for seed in range(20) for name in draw_flags(seed, (str(program),))}
+    assert drawn == {"compaction-batch-limit"}
+
+
+def test_feature_is_skipped_if_members_lack_its_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such members would never compact, which would be a false alarm."""
+    program = tmp_path / "speechless"
+    program.write_text("#!/bin/sh\n")
+    program.chmod(0o755)
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    invited: set[str] = set()
+
+    def see(plan: Plan, tell: Any) -> RealRun:
+        invited.update(plan.features or ())
+        return RealRun(calm, record, {})
+
+    monkeypatch.setattr(runner, "carry_out_for_real", see)
+    assert list(run_against([Plan(seed=seed, against=str(program)) for seed in range(200)], tmp_path))
+    assert "leases" in invited and "auto-compaction" not in invited
+    with pytest.raises(
+        ValueError, match="--features auto-compaction need members with --auto-compaction-retention"
+    ):
+        require_possible(Plan(seed=1, against=str(program), features=("auto-compaction",)))
+
+
+@pytest.mark.parametrize("command", ["run", "replay"])
+def test_program_that_fails_to_start_is_a_usage_error(command: str, tmp_path: Path) -> None:
+    if command == "run":
+        words = ["--against", "sleep", "--seeds", "1..1", "--nodes", "1", "--folder", str(tmp_path)]
+    else:
+        (tmp_path / "plan.json").write_bytes(msgspec.json.encode(Plan(seed=1, nodes=1, against="sleep")))
+        words = [str(tmp_path), "--trust", "sleep"]
+    shown = CliRunner().invoke(campaign, [command, *words])
+    assert shown.exit_code == 2, shown.output
+    assert "sleep failed to serve in a cluster of 1 before any fault" in shown.output
+    assert "unrecognized option" in shown.output
+    assert not list(tmp_path.glob("seed-*"))
+
+
+@pytest.mark.needs("etcd")
+def test_real_failure_is_stored_reported_and_replayed(tmp_path: Path) -> None:
+    file = tmp_path / "greedy.py"
+    file.write_text(GREEDY)
+    options = ["--against", "etcd", "--workload", str(file), "--faults", "none", "--nodes", "1"]
+    shown = CliRunner().invoke(
+        campaign, ["run", *options, "--seeds", "5..5", "--seconds", "0.5", "--folder", str(tmp_path)]
+    )
+    assert shown.exit_code == 1, shown.output
+    assert "the key exists" in shown.output
+    assert shown.output.index("1 runs: 0 valid") < shown.output.index("shrinking 0 faults")
+    kept = tmp_path / "seed-5"
+    assert load_run(kept).trace == b""
+    page = write_report(kept).read_text()
+    replay = ["replay", str(kept), "--trust", "etcd", "--trust", str(file)]
+    for text in (page, shown.output, (kept / "replay.txt").read_text()):
+        assert f"tercet campaign {' '.join(replay)}" in text
+    assert " on real processes in " in shown.output and "virtual" not in shown.output
+    again = CliRunner().invoke(campaign, replay)
+    assert again.exit_code == 1, again.output
+    assert load_run(kept / "again" / "seed-5").outcome.plan == load_run(kept).outcome.plan
+
+
+@pytest.mark.parametrize(
+    ("options", "answer"),
+    [
+        (["no-such-etcd"], "program 'no-such-etcd' not found"),
+        (["true", "--faults", "slow-disk"], "real processes support partition"),
+        (["true", "--workload", "quota"], "--workload quota needs member options"),
+    ],
+)
+def test_unsupported_options_are_rejected_before_running(options: list[str], answer: str) -> None:
+    shown = CliRunner().invoke(campaign, ["run", "--against", *options])
+    assert shown.exit_code == 2
+    assert answer in shown.output
+
+
+@pytest.mark.needs("etcd")
+def test_existing_cluster_keeps_its_own_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    deleted: set[bytes] = set()
+    delete = RpcClient.delete
+
+    async def spy(self: RpcClient, key: bytes, **options: Any) -> Any:
+        deleted.add(key)
+        return await delete(self, key, **options)
+
+    monkeypatch.setattr(RpcClient, "delete", spy)
+    with LocalCluster(1, program=["etcd"]) as cluster:
+        trio.run(_own, cluster.endpoints, "written")
+        options = ["--endpoints", cluster.endpoints.removeprefix("http://"), "--folder", str(tmp_path)]
+        shown = CliRunner().invoke(campaign, ["run", *options, "--seeds", "7..7", "--seconds", "1"])
+        assert shown.exit_code == 0, shown.output
+        (outcome,) = load_outcomes(tmp_path)
+        assert outcome.operations > 10
+        assert trio.run(_own, cluster.endpoints, "") == {"mine": "written"}
+    assert all(re.match(rb"tercet/[0-9a-f]{16}/", key) for key in deleted), (
+        "only keys under the run's own prefix may be deleted"
+    )
+    refused = CliRunner().invoke(campaign, ["run", *options, "--faults", "kill"])
+    assert "faults cannot be injected" in refused.output
+
+
+@pytest.mark.needs("etcd")
+def test_kubernetes_workload_runs_on_a_server_with_a_partial_api(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Make etcd behave like kine, which supports only conditional deletes."""
+
+    async def refuse(*_: object, **__: object) -> None:
+        raise RpcRejected(Status.UNIMPLEMENTED, "delete is not implemented")
+
+    monkeypatch.setattr(RpcClient, "delete", refuse)
+    with LocalCluster(1, program=["etcd"]) as cluster:
+        options = ["--endpoints", cluster.endpoints, "--seeds", "7..7", "--seconds", "1"]
+        lacking = CliRunner().invoke(campaign, ["run", *options, "--folder", str(tmp_path / "one")])
+        assert lacking.exit_code == 2, lacking.output
+        assert "part of etcd's API (delete is not implemented); use --workload kubernetes" in lacking.output
+        options += ["--workload", "kubernetes", "--folder", str(tmp_path / "other")]
+        shown = CliRunner().invoke(campaign, ["run", *options])
+        assert shown.exit_code == 0, shown.output
+        assert trio.run(_own, cluster.endpoints, "") == {}
+    (outcome,) = load_outcomes(tmp_path / "other")
+    assert outcome.operations > 10
+
+
+async def _own(endpoints: str, value: str) -> dict[str, str]:
+    """Put one key if ``value`` is not empty, then return all keys."""
+    async with tercet.connect(endpoints) as db:
+        if value:
+            await db.put("mine", value)
+        return {one.key: one.value for one in await db.range(prefix="")}
+
+
+def test_summary_is_printed_if_a_later_run_fails_to_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    kept = iter([RealRun(msgspec.structs.replace(calm, plan=Plan(seed=1, against="true")), record, {})])
+
+    def carry_out_once(plan: Plan, tell: Any) -> RealRun:
+        found = next(kept, None)
+        if found is None:
+            raise NeverStarted("n1 does not serve")
+        return found
+
+    monkeypatch.setattr(runner, "carry_out_for_real", carry_out_once)
+    options = ["--against", "true", "--seeds", "1..3", "--folder", str(tmp_path)]
+    shown = CliRunner().invoke(campaign, ["run", *options])
+    assert shown.exit_code == 2, shown.output
+    assert "1 runs: 1 valid" in shown.output
+    assert "n1 does not serve" in shown.output
+
+
+def test_shrinking_continues_if_a_candidate_fails_to_start(tmp_path: Path) -> None:
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", profile="register", clients=1)
+    wrong = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
+
+    def carry_out_if_large(candidate: Plan) -> RealRun:
+        if len(candidate.schedule or ()) < 3:
+            raise NeverStarted("n1 does not serve\nits log")
+        return RealRun(msgspec.structs.replace(wrong, plan=candidate), record, {})
+
+    told: list[str] = []
+    short = shrink_for_real(plan, wrong, tmp_path, seconds=60, tell=told.append, carry_out=carry_out_if_large)
+    assert short is not None
+    assert len(short.outcome.plan.schedule or ()) == 3
+    assert told[0] == "no fault in 8 s, 1 clients, 0 flags: n1 does not serve"
+
+
+def test_intermittent_failure_is_shrunk(tmp_path: Path) -> None:
+    calm, record = run_plan(Plan(seed=1, nodes=1, seconds=0.2, profile="register", schedule=()))
+    plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", profile="register", clients=1)
+    wrong = msgspec.structs.replace(calm, verdict="invalid", checker="members", plan=plan)
+    runs = count()
+
+    def carry_out_sometimes(candidate: Plan) -> RealRun:
+        fails = any(fault.kind == "kill" for fault in candidate.schedule or ()) and next(runs) % 2
+        found = msgspec.structs.replace(wrong if fails else calm, plan=candidate)
+        return RealRun(found, record, {"n1": b"said"})
+
+    told: list[str] = []
+    shrink = partial(shrink_for_real, plan, wrong, tmp_path, tell=told.append)
+    short = shrink(seconds=60, carry_out=carry_out_sometimes)
+    assert short is not None
+    assert [fault.kind for fault in short.outcome.plan.schedule or ()] == ["kill"]
+    assert load_run(tmp_path).outcome == short.outcome
+    assert told[0] == "no fault in 8 s, 1 clients, 0 flags: passed 3 runs"
+    assert any(line.startswith("kill in ") and line.endswith("still fails") for line in told)
+    assert (tmp_path / "n1.log").read_bytes() == b"said"
+    assert shrink(seconds=0, carry_out=carry_out_sometimes) is None

@@ -1,0 +1,63 @@
+"""The simulator search for planted bugs, and the process pool that it uses."""
+
+from pathlib import Path
+
+import pytest
+
+from tercet.jepsen_like.campaign.plan import Plan
+from tercet.jepsen_like.campaign.pool import Pool
+from tercet.jepsen_like.campaign.runner import run_campaign
+from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, scenarios_named
+from tercet.jepsen_like.campaign.worker import Job
+from tercet.jepsen_like.mutations import MUTATIONS
+from tercet.jepsen_like.mutations.simulator_search import AIMS, hunt_simulated
+from tercet.jepsen_like.workloads.kv import PROFILES
+
+
+def test_campaign_can_be_closed_early() -> None:
+    outcomes = run_campaign((Plan(seed=seed, seconds=1.0, clients=1) for seed in range(1000)), jobs=1)
+    first = next(outcomes)
+    outcomes.close()
+    assert first.verdict == "valid", first.reason
+
+
+def test_harness_error_becomes_an_invalid_result() -> None:
+    with Pool(1) as pool:
+        outcome = pool.submit(Job(Plan(seed=1, profile="no such workload"))).result().outcome
+    assert outcome is not None
+    assert (outcome.verdict, outcome.checker) == ("invalid", "harness")
+    assert "unknown workload" in outcome.problems[0]
+
+
+def test_run_that_kills_its_worker_is_reported_and_the_next_runs(tmp_path: Path) -> None:
+    deadly = tmp_path / "deadly.py"
+    deadly.write_text("import os\nos._exit(7)\n")
+    plans = [Plan(seed=1, profile=str(deadly)), Plan(seed=2, seconds=1.0, clients=1)]
+    first, second = run_campaign(plans)
+    assert first.reason == "3 worker processes died during this run, the last with status 7"
+    assert second.verdict == "valid", second.reason
+
+
+def test_search_reports_when_it_finds_nothing() -> None:
+    catch = hunt_simulated("commit-old-term", seeds=1, seconds=1.0)
+    assert not catch.found
+    assert catch.seeds_tried == 1
+
+
+def test_every_search_hint_names_an_existing_bug_and_scenarios() -> None:
+    for name, aim in AIMS.items():
+        assert name in MUTATIONS
+        assert scenarios_named(aim.scenarios)
+        assert not aim.profile or aim.profile in PROFILES
+    assert scenarios_named("scenarios") == tuple(SCENARIOS)
+    with pytest.raises(ValueError, match="unknown scenario 'x'"):
+        scenarios_named("scenarios:x")
+
+
+def test_only_the_named_scenario_is_generated() -> None:
+    kinds = {
+        fault.kind
+        for seed in range(20)
+        for fault in draw_scenarios(seed, ("n1", "n2", "n3"), 10.0, ("deposed",))
+    }
+    assert kinds == {"isolate-leader"}

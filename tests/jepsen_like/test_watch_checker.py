@@ -1,0 +1,273 @@
+"""The watch checker: each guarantee, upheld and violated."""
+
+import msgspec
+import pytest
+
+from tercet.jepsen_like.campaign.dedupe import shape_of
+from tercet.jepsen_like.checkers.dispatch import check_history
+from tercet.jepsen_like.checkers.kubernetes import as_etcd_tells
+from tercet.jepsen_like.checkers.watch import without_progress
+from tercet.jepsen_like.history.format import (
+    Header,
+    History,
+    Kv,
+    Operation,
+    Response,
+    View,
+    Watch,
+    WatchBatch,
+    WatchEvent,
+)
+
+A2 = Kv("a", "1", 2, 2, 1)
+A3 = Kv("a", "2", 2, 3, 2)
+B4 = Kv("b", "1", 4, 4, 1)
+A6 = Kv("a", "3", 6, 6, 1)
+GONE = Kv("a", "", 0, 5, 0)
+A3_ANEW = Kv("a", "2", 3, 3, 1)
+GONE_EARLY = Kv("a", "", 0, 3, 0)
+
+
+def put(at: int, kv: Kv) -> Operation:
+    return Operation(1, "put", at, at + 1, "ok", key=kv.key, value=kv.value, result=Response(kv.mod_revision))
+
+
+OPERATIONS = (
+    put(10, A2),
+    put(20, A3),
+    put(30, B4),
+    Operation(1, "delete", 40, 41, "ok", key="a", result=Response(5, count=1)),
+    put(50, A6),
+)
+EVENTS = (
+    WatchEvent("put", A2),
+    WatchEvent("put", A3, A2),
+    WatchEvent("delete", GONE, A3),
+    WatchEvent("put", A6),
+)
+
+
+def batches(*events: WatchEvent) -> tuple[WatchBatch, ...]:
+    return tuple(WatchBatch(100 + n, event.kv.mod_revision, (event,)) for n, event in enumerate(events))
+
+
+def check(watch: Watch) -> str:
+    verdict = check_history(History(OPERATIONS, (watch,)))
+    assert (verdict.verdict == "valid") == (not verdict.reason)
+    return verdict.reason
+
+
+def watch(*told: WatchBatch, **asked: object) -> Watch:
+    fields: dict[str, object] = {"start_revision": 2, "prev_kv": True, **asked}
+    return Watch(7, "a", 1, batches=told, **fields)  # type: ignore[arg-type]
+
+
+def test_correct_watch_is_valid() -> None:
+    progress = WatchBatch(200, 6)
+    assert check(watch(*batches(*EVENTS), progress)) == ""
+
+
+def test_watch_may_end_early() -> None:
+    assert check(watch(*batches(*EVENTS[:2]))) == ""
+
+
+def test_watch_without_start_revision_starts_after_its_creation() -> None:
+    assert check(watch(*batches(*EVENTS[2:]), start_revision=0, created_revision=3)) == ""
+    assert "reliable" in check(watch(*batches(*EVENTS[3:]), start_revision=0, created_revision=3))
+
+
+@pytest.mark.parametrize(
+    ("promise", "told"),
+    [
+        ("unique", batches(EVENTS[0], EVENTS[1], EVENTS[1])),
+        ("ordered", batches(EVENTS[1], EVENTS[0])),
+        ("reliable", batches(EVENTS[0], *EVENTS[2:])),
+        ("bookmarkable", (WatchBatch(90, 3), *batches(*EVENTS[1:]))),
+        ("reliable", batches(WatchEvent("put", msgspec.structs.replace(A2, value="9")))),
+        ("reliable", batches(EVENTS[0], WatchEvent("delete", GONE_EARLY, A2))),
+        ("is_create", batches(EVENTS[0], WatchEvent("put", A3_ANEW, A2))),
+        ("prev_kv", batches(EVENTS[0], WatchEvent("put", A3))),
+        ("prev_kv", batches(EVENTS[0], EVENTS[1], WatchEvent("delete", GONE, A2))),
+    ],
+)  # fmt: skip
+def test_violated_guarantee_is_named(promise: str, told: tuple[WatchBatch, ...]) -> None:
+    reason = check(watch(*told))
+    assert reason, "the watch must not pass"
+    # Watch events are evidence, so a wrong value may be reported as a wrong revision instead.
+    assert promise in reason or "revision" in reason
+
+
+def test_premature_progress_has_one_cause_for_late_and_lost_events() -> None:
+    late = check(watch(WatchBatch(90, 5), *batches(*EVENTS)))
+    never = check(watch(WatchBatch(90, 5)))
+    assert late.startswith("the watch of process 7 on 'a' is not bookmarkable: after a progress notification")
+    assert "for revision 5, 'a' at revision 2 was still undelivered; it arrived later" in late
+    assert shape_of(late) == shape_of(never) != late
+    assert never.endswith("it never arrived")
+
+
+@pytest.mark.parametrize(
+    ("recorded", "bound"),
+    [
+        (watch(WatchBatch(90, 3), start_revision=5), "its start revision 5"),
+        (watch(WatchBatch(90, 2), start_revision=0, created_revision=3), "its start revision 4"),
+        (watch(*batches(*EVENTS[:2]), WatchBatch(200, 2)), "revision 3, which it had already reached"),
+        (
+            watch(*batches(*EVENTS[:2]), WatchBatch(200, 4), WatchBatch(201, 3)),
+            "revision 4, which it had already reached",
+        ),
+    ],
+)
+def test_progress_that_moves_the_resume_revision_backward_is_invalid(recorded: Watch, bound: str) -> None:
+    reason = check(recorded)
+    assert "not bookmarkable: progress regressed" in reason
+    assert reason.endswith(bound)
+
+
+def test_progress_that_keeps_the_resume_revision_is_valid() -> None:
+    assert check(watch(WatchBatch(90, 4), start_revision=5)) == ""
+    assert check(watch(WatchBatch(90, 3), start_revision=0, created_revision=3)) == ""
+    assert check(watch(*batches(*EVENTS[:2]), WatchBatch(200, 3), WatchBatch(201, 3))) == ""
+
+
+def test_ignoring_progress_still_finds_missing_events() -> None:
+    early = History(OPERATIONS, (watch(WatchBatch(90, 5), *batches(*EVENTS)),))
+    assert check_history(early).verdict == "invalid"
+    assert check_history(without_progress(early)).verdict == "valid"
+    lost = History(OPERATIONS, (watch(WatchBatch(90, 5), *batches(EVENTS[0], *EVENTS[2:])),))
+    assert "'a' at revision 3 is missing" in check_history(without_progress(lost)).reason
+
+
+def test_missing_deletion_at_the_start_revision_has_its_own_message() -> None:
+    """Old etcd versions drop it when that revision is compacted."""
+    lost = History(OPERATIONS, (watch(*batches(WatchEvent("put", A6)), start_revision=5),))
+    assert "the deletion of 'a' at revision 5, its start revision, is missing" in check_history(lost).reason
+
+
+def test_event_before_the_start_revision_is_invalid() -> None:
+    assert "resumable" in check(watch(*batches(*EVENTS), start_revision=3))
+
+
+def test_filtered_event_is_invalid() -> None:
+    assert "filtered" in check(watch(*batches(*EVENTS), filters=("delete",)))
+    wanted = batches(EVENTS[0], EVENTS[1], EVENTS[3])
+    assert check(watch(*wanted, filters=("delete",))) == ""
+
+
+def test_revision_split_across_batches_is_invalid() -> None:
+    swap = (
+        Operation(1, "put", 10, 11, "ok", key="a", value="1", result=Response(2)),
+        Operation(1, "put", 20, 21, "ok", key="b", value="1", result=Response(3)),
+        Operation(1, "delete", 30, 31, "ok", key="a", range_end="c", result=Response(4, count=2)),
+    )
+    gone = [WatchEvent("delete", Kv(key, "", 0, 4, 0)) for key in "ab"]
+    together = Watch(7, "a", 1, range_end="c", start_revision=4, batches=(WatchBatch(50, 4, tuple(gone)),))
+    apart = Watch(7, "a", 1, range_end="c", start_revision=4, batches=batches(*gone))
+    assert check_history(History(swap, (together,))).verdict == "valid"
+    assert "atomic" in check_history(History(swap, (apart,))).reason
+
+
+def test_read_older_than_a_delivered_event_is_invalid() -> None:
+    heard = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS[:2]))  # delivered at 100 and 101
+    old = Operation(2, "get", 15, 16, "ok", key="a", result=Response(2, kvs=(A2,), count=1))
+    stale = msgspec.structs.replace(old, invoke=105, returned=106)
+    lost = (OPERATIONS[0], Operation(1, "put", 20, key="a", value="2"))
+    assert check_history(History((*lost, old), (heard,))).verdict == "valid"
+    found = check_history(History((*lost, stale), (heard,)))
+    assert "a watch had seen revision 3" in found.reason
+
+
+def test_event_before_its_write_is_invalid() -> None:
+    early = Watch(7, "a", 1, start_revision=2, batches=(WatchBatch(5, 2, EVENTS[:1]),))
+    found = check_history(History(OPERATIONS, (early,)))
+    assert found.verdict == "invalid"
+    assert "before it was invoked" in found.reason
+
+
+def test_watch_event_is_evidence_for_an_indeterminate_put() -> None:
+    lost = (OPERATIONS[0], Operation(1, "put", 20, key="a", value="2"), *OPERATIONS[2:])
+    heard = Watch(7, "a", 1, start_revision=2, batches=batches(*EVENTS))
+    assert check_history(History(lost, (heard,))).verdict == "valid"
+    wrong = (EVENTS[0], WatchEvent("put", msgspec.structs.replace(A3, value="other")), *EVENTS[2:])
+    found = check_history(History(lost, (msgspec.structs.replace(heard, batches=batches(*wrong)),)))
+    assert found.verdict == "invalid"
+    assert "other" in found.reason
+
+
+@pytest.mark.parametrize(("created", "verdict"), [(3, "valid"), (4, "invalid")])
+def test_event_create_revision_constrains_gaps(created: int, verdict: str) -> None:
+    """Revisions 2 and 3 come from two indeterminate puts or from feature workloads."""
+    history = History(
+        (
+            Operation(1, "put", 1, None, "info", key="a", value="1"),
+            Operation(2, "put", 2, None, "info", key="b", value="2"),
+            Operation(3, "get", 3, 10, "ok", key="b", result=Response(3, (), 1), view=View(count_only=True)),
+            Operation(3, "put", 11, 12, "ok", key="a", value="3", result=Response(4)),
+            Operation(5, "leases.judged", 13, 14, "ok", value=1),
+        ),
+        (
+            Watch(
+                4, "a", 3, start_revision=4, created_revision=3,
+                batches=(WatchBatch(13, 4, (WatchEvent("put", Kv("a", "3", created, 4, 2)),)),),
+            ),
+        ),
+        Header(features=("leases",)),
+    )  # fmt: skip
+    found = check_history(history)
+    assert found.verdict == verdict, found.reason
+    assert verdict == "valid" or found.checker == "watch"
+
+
+def test_missing_event_counts_against_a_guess_not_the_watch() -> None:
+    """One of two indeterminate writes took effect, and a watch on one of their keys has no event."""
+    lost = (Operation(1, "put", 10, key="a", value="1"), Operation(2, "put", 11, key="b", value="1"))
+    history = History((*lost, put(50, Kv("c", "1", 3, 3, 1))), (watch(WatchBatch(60, 3)),))
+    assert check_history(history).verdict == "valid"
+    known = msgspec.structs.replace(history, operations=(put(10, A2), *history.operations[1:]))
+    assert "'a' at revision 2 was still undelivered" in check_history(known).reason
+
+
+def test_missed_event_is_blamed_on_the_watch_not_the_data() -> None:
+    """Two indeterminate writes took effect, but a watch on all keys reports only the second."""
+    lost = (Operation(1, "put", 10, key="a", value="1"), Operation(2, "put", 11, key="a", value="2"))
+    told = batches(WatchEvent("put", A3), WatchEvent("put", B4))
+    history = History((*lost, put(50, B4)), (watch(*told, range_end="z", prev_kv=False),))
+    found = check_history(history)
+    assert (found.checker, found.watch) == ("watch", history.watches[0])
+    assert "'a' at revision 2 is missing" in found.reason
+    whole = watch(*batches(WatchEvent("put", A2)), *told, range_end="z", prev_kv=False)
+    assert check_history(msgspec.structs.replace(history, watches=(whole,))).verdict == "valid"
+
+
+@pytest.mark.parametrize(("created", "verdict"), [(2, "valid"), (3, "valid"), (5, "valid"), (6, "invalid")])
+def test_deletion_prev_kv_constrains_gaps(created: int, verdict: str) -> None:
+    """Indeterminate writes created revisions 2, 3, 5 and 8. One of the first three created "a"."""
+    last = Kv("a", "2", created, 7, 2)
+    operations = (
+        Operation(4, "put", 10, key="b", value="1"),
+        Operation(5, "put", 11, key="a", value="1"),
+        Operation(6, "put", 12, key="b", value="2"),
+        Operation(1, "put", 9, 20, "ok", key="b", value="3", result=Response(4)),
+        Operation(1, "delete", 30, 31, "ok", key="b", result=Response(6, count=1)),
+        Operation(7, "delete", 40, key="a"),
+        Operation(1, "put", 41, 50, "ok", key="a", value="2", result=Response(7)),
+        Operation(1, "get", 60, 61, "ok", key="b", result=Response(8, count=0)),
+    )
+    told = WatchBatch(80, 8, (WatchEvent("delete", Kv("a", "", 0, 8, 0), last),))
+    history = History(operations, (watch(told, start_revision=8),))
+    assert check_history(history).verdict == verdict
+
+
+def test_fields_that_kubernetes_does_not_need_are_optional() -> None:
+    """Versions may be 0, and deletions may include the create revision."""
+    bare = [msgspec.structs.replace(kv, version=0) for kv in (A2, A3, A6)]
+    gone = Kv("a", "", 2, 5, 0)
+    events = (
+        WatchEvent("put", bare[0]), WatchEvent("put", bare[1], bare[0]), WatchEvent("delete", gone, bare[1]),
+        WatchEvent("put", bare[2]),
+    )  # fmt: skip
+    history = History(OPERATIONS, (watch(*batches(*events)),))
+    assert check_history(history).verdict == "invalid"
+    assert check_history(as_etcd_tells(history)).verdict == "valid"
+    lost = History(OPERATIONS, (watch(*batches(events[0], *events[2:])),))
+    assert "'a' at revision 3 is missing" in check_history(as_etcd_tells(lost)).reason

@@ -1,0 +1,86 @@
+"""An in-process member with users, for auth tests without a network."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import trio
+from google.protobuf.message import Message
+
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.services import METHODS
+from tercet.net.world import World
+from tercet.sim.contract_runner import run_in_world
+
+from ..server.service_harness import Desk, FakeCall
+
+__all__ = ["PASSWORDS", "AuthDesk", "with_auth_desk"]
+
+PASSWORDS = {"root": "root's password", "alice": "alice's password", "bob": "bob's password"}
+
+
+class AuthDesk(Desk):
+    """Auth is enabled, with users root, alice (read and write on a/) and bob (no permissions).
+
+    The keys a/x (under lease 5) and z/x hold ``secret-a`` and ``secret-z``.
+    """
+
+    tokens: dict[str, str]
+
+    async def furnish(self) -> None:
+        """Create the users, roles and keys, and log in every user."""
+        for name, password in PASSWORDS.items():
+            await self.wait("Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
+        await self.wait("Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        await self.wait("Auth/RoleAdd", rpc.AuthRoleAddRequest(name="a"))
+        grant = rpc.AuthRoleGrantPermissionRequest(name="a")
+        grant.perm.permType, grant.perm.key, grant.perm.range_end = 2, b"a/", b"a0"  # type: ignore[assignment]
+        await self.wait("Auth/RoleGrantPermission", grant)
+        await self.wait("Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="alice", role="a"))
+        self.ask("Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=5, TTL=100_000))
+        self.put(b"a/x", b"secret-a", lease=5)
+        self.put(b"z/x", b"secret-z")
+        await self.wait("Auth/AuthEnable", rpc.AuthEnableRequest())
+        self.tokens = {name: await self.log_in(name) for name in PASSWORDS}
+
+    async def answer(self, method: str, request: Message, **metadata: str) -> FakeCall:
+        """Make a call and wait for it to complete."""
+        call = self.call(method, request, **metadata)
+        while call.status is None:
+            await self.world.clock.sleep(0.01)
+        return call
+
+    async def wait(self, method: str, request: Message, **metadata: str) -> Any:
+        """Make a call that must succeed, and return its response."""
+        call = await self.answer(method, request, **metadata)
+        assert call.status == (0, ""), call.status
+        return METHODS[f"/etcdserverpb.{method}"].response.FromString(call.answer)
+
+    async def log_in(self, name: str) -> str:
+        """Authenticate and return the token."""
+        request = rpc.AuthenticateRequest(name=name, password=PASSWORDS[name])
+        return str((await self.wait("Auth/Authenticate", request)).token)
+
+
+def with_auth_desk(
+    test: Callable[[AuthDesk, trio.Nursery], Awaitable[None]],
+    *,
+    seed: int = 1,
+    prepare: Callable[[World], None] | None = None,
+    **options: Any,
+) -> None:
+    """Run a test against a populated member with running services. ``prepare`` is called first."""
+
+    async def run(world: World) -> None:
+        if prepare is not None:
+            prepare(world)
+        desk = AuthDesk(world, bcrypt_cost=4, **options)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(desk.services.run)
+            await world.clock.sleep(0.01)
+            await desk.furnish()
+            await test(desk, nursery)
+            nursery.cancel_scope.cancel()
+
+    run_in_world(run, seed=seed)

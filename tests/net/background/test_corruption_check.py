@@ -1,0 +1,198 @@
+"""Tests for the corruption check: which member gets the alarm, and which hashes are comparable."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from tercet.core import rpc_errors
+from tercet.core.errors import Corruption
+from tercet.core.machine import Alarm, Command, Machine, encode_command
+from tercet.core.members import MemberView
+from tercet.core.raft.types import Entry
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.background.corruption_check import CorruptionCheck
+from tercet.net.world import World
+from tercet.sim.contract_runner import run_in_world
+
+
+class Member:
+    """A fake member that calls its peers directly."""
+
+    def __init__(self, member_id: int, all_members: dict[int, Member]) -> None:
+        self.member_id = member_id
+        self.machine = Machine()
+        self.machine.members.load([MemberView(i, "", ()) for i in (1, 2, 3)], [])
+        self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
+        self.is_leader = member_id == 1
+        self._all = all_members
+        all_members[member_id] = self
+
+    def put(self, value: bytes) -> None:
+        self.apply(Command.PUT, rpc.PutRequest(key=b"k", value=value).SerializeToString())
+
+    def apply(self, kind: Command, payload: bytes) -> None:
+        data = encode_command(kind, 1, 1, payload)
+        self.machine.apply(Entry(1, self.machine.applied_index + 1, data))
+
+    def connected_since(self, member_id: int) -> float | None:
+        return 0.0 if member_id in self._all else None
+
+    async def call_member(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
+        if member_id not in self._all:
+            raise rpc_errors.TIMEOUT.with_traceback(None)
+        return await self._all[member_id].calls[method](payload)
+
+    async def propose_and_wait(self, kind: int, payload: bytes) -> object:
+        self.apply(Command(kind), payload)
+        return None
+
+    async def wait_read_point(self) -> None: ...
+
+
+Change = Callable[[dict[int, Member]], None]
+
+
+def checks(
+    change: Change, *, at_start: bool = False, compaction: bool = False, absent: int = 0,
+    log: list[str] | None = None,
+) -> tuple[Alarm, ...]:  # fmt: skip
+    """Apply 5 identical puts to 3 members, then ``change``; return the alarms raised by member 1's check."""
+
+    async def body(world: World) -> tuple[Alarm, ...]:
+        members: dict[int, Member] = {}
+        found = [CorruptionCheck(world, Member(i, members), 1.0) for i in (1, 2, 3)]
+        for member in members.values():
+            for number in range(5):
+                member.put(b"%d" % number)
+        change(members)
+        members.pop(absent, None)
+        first = found[0]
+        check = first.check_compaction if compaction else first.check_at_start if at_start else first.check
+        await check()
+        if log is not None:
+            log.extend(message for _, _, message, *_ in world.probe.lines if "majority" in message)
+        return members[1].machine.alarms
+
+    return run_in_world(body)
+
+
+def test_identical_members_pass_both_checks() -> None:
+    assert checks(lambda _: None) == ()
+    assert checks(lambda _: None, at_start=True) == ()
+    assert checks(lambda _: None, absent=3) == ()
+
+
+def wrong(*those: int) -> Change:
+    """Return a change that gives each of these members its own divergent value."""
+
+    def change(members: dict[int, Member]) -> None:
+        for member in members.values():
+            member.put(b"%d" % member.member_id if member.member_id in those else b"right")
+
+    return change
+
+
+@pytest.mark.parametrize("damaged", [1, 2, 3])
+def test_alarm_names_the_divergent_member_even_if_it_is_the_leader(damaged: int) -> None:
+    assert checks(wrong(damaged)) == (Alarm(damaged, rpc.CORRUPT),)
+
+
+def test_key_mismatch_without_a_majority_raises_a_cluster_wide_alarm() -> None:
+    lines: list[str] = []
+    assert checks(wrong(3), absent=2, log=lines) == (Alarm(0, rpc.CORRUPT),)
+    assert checks(wrong(1, 2), log=lines) == (Alarm(0, rpc.CORRUPT),)
+    assert lines == ["found hash mismatch, and no majority agrees"] * 2
+
+
+def test_initial_check_stops_only_the_corrupt_member() -> None:
+    for started in (2, 3):
+        assert checks(wrong(started), at_start=True) == ()
+    with pytest.raises(Corruption, match="the majority has a different hash of keys at revision 7"):
+        checks(wrong(1), at_start=True)
+    assert checks(wrong(1), at_start=True, absent=2) == ()  # no majority to decide
+
+
+def test_member_ahead_of_the_leader_gets_the_alarm() -> None:
+    assert checks(lambda members: members[2].put(b"more")) == (Alarm(2, rpc.CORRUPT),)
+
+
+def test_lagging_or_differently_compacted_member_is_not_compared() -> None:
+    def behind(members: dict[int, Member]) -> None:
+        members[1].put(b"new")
+        members[2].put(b"new")
+
+    def compacted(members: dict[int, Member]) -> None:
+        members[1].apply(Command.COMPACTION, rpc.CompactionRequest(revision=3).SerializeToString())
+
+    assert checks(behind) == ()
+    assert checks(compacted) == ()
+
+
+def test_leader_runs_the_check_periodically() -> None:
+    async def body(world: World) -> tuple[Alarm, ...]:
+        members: dict[int, Member] = {}
+        found = [CorruptionCheck(world, Member(i, members), 10.0) for i in (1, 2, 3)]
+        for member in members.values():
+            member.put(b"%d" % (member.member_id == 2))
+        with world.clock.timeout(25.0):
+            await found[0].run()
+        return members[1].machine.alarms
+
+    assert run_in_world(body) == (Alarm(2, rpc.CORRUPT),)
+
+
+def compact(member: Member, revision: int = 4) -> None:
+    member.apply(Command.COMPACTION, rpc.CompactionRequest(revision=revision).SerializeToString())
+
+
+def written_apart(*wrong: int) -> Change:
+    """Return a change that gives each of these members a divergent value and compacts at revision 7."""
+
+    def change(members: dict[int, Member]) -> None:
+        for member in members.values():
+            member.put(b"%d" % member.member_id if member.member_id in wrong else b"right")
+            compact(member, 7)
+
+    return change
+
+
+def test_compaction_check_raises_the_alarm_for_the_minority() -> None:
+    assert checks(written_apart(), compaction=True) == ()
+    assert checks(written_apart(3), compaction=True) == (Alarm(3, rpc.CORRUPT),)
+    assert checks(written_apart(1), compaction=True) == (Alarm(1, rpc.CORRUPT),)
+
+
+def test_compaction_mismatch_without_a_majority_is_cluster_wide() -> None:
+    assert checks(written_apart(2, 3), compaction=True) == (Alarm(0, rpc.CORRUPT),)
+    assert checks(written_apart(3), compaction=True, absent=2) == (Alarm(0, rpc.CORRUPT),)
+
+
+def test_compaction_check_passes_with_lagging_members() -> None:
+    def change(members: dict[int, Member]) -> None:
+        for member in members.values():
+            compact(member)
+        members[1].put(b"new")
+
+    assert checks(change, compaction=True) == ()
+
+
+def test_compaction_check_repeats_until_every_member_has_compacted() -> None:
+    async def body(world: World) -> tuple[tuple[Alarm, ...], tuple[Alarm, ...]]:
+        members: dict[int, Member] = {}
+        found = [CorruptionCheck(world, Member(i, members), 0.0, 10.0) for i in (1, 2, 3)]
+        for member in members.values():
+            for number in range(5):
+                member.put(b"other" if (member.member_id, number) == (3, 4) else b"%d" % number)
+        compact(members[1], 6)
+        compact(members[2], 6)
+        with world.clock.timeout(15.0):
+            await found[0].run()
+        early = members[1].machine.alarms
+        compact(members[3], 6)
+        with world.clock.timeout(15.0):
+            await found[0].run()
+        return early, members[1].machine.alarms
+
+    assert run_in_world(body) == ((), (Alarm(3, rpc.CORRUPT),))

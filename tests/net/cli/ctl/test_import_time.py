@@ -1,0 +1,32 @@
+"""Check that single-call commands avoid slow imports."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+#: Each of these takes longer to import than a call takes.
+HEAVY = {"asyncio", "dataclasses", "hpack", "inspect", "logging", "msgspec", "ssl", "trio"}
+IMPORTS = """
+import os, sys
+from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
+from tercet.net.cli.ctl.run import run_program
+run_program(ETCDCTL, sys.argv[1:], {})
+print(*sorted({name.partition(".")[0] for name in sys.modules}), file=sys.stderr)
+"""
+NOWHERE = ("--endpoints=127.0.0.1:1", "--command-timeout=10ms")
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["get k", "put k v", "del k", "lease grant 5", "user list", "role get r", "member list", "version"],
+)
+def test_single_call_command_avoids_heavy_imports(words: str) -> None:
+    environment = {key: value for key, value in os.environ.items() if key != "COVERAGE_PROCESS_START"}
+    command = [sys.executable, "-c", IMPORTS, *NOWHERE, *words.split()]
+    done = subprocess.run(command, capture_output=True, text=True, env=environment)
+    assert done.returncode == 0, done.stderr
+    assert HEAVY & set(done.stderr.splitlines()[-1].split()) == set()

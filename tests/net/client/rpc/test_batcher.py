@@ -1,0 +1,92 @@
+"""``CallBatcher`` against servers that send malformed responses or none."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from tercet.core.rpc_errors import RpcError
+from tercet.net.client.rpc.batcher import CallBatcher
+from tercet.net.client.rpc.channel import Call
+from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut
+from tercet.net.client.rpc.response import framed
+from tercet.net.real.world import RealClock
+
+
+class Nonsense:
+    """A connection that responds to its first two requests together, with the same message."""
+
+    def __init__(self, answer: bytes) -> None:
+        self.answer = answer
+        self.calls: list[Call] = []
+
+    def start(self, path: str, metadata: Any = ()) -> Call:
+        return Call(self, 1)  # type: ignore[arg-type]  # what a call needs of a connection
+
+    def pump(self, call: Call) -> None:
+        self.calls.append(call)
+        if len(self.calls) == 2:
+            for one in self.calls:
+                one.feed(framed(self.answer))
+                one.finish(None)
+
+    def cancel(self, call: Call) -> None:
+        assert call.ended
+
+
+class Silence:
+    """A connection that never responds."""
+
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+
+    def start(self, path: str, metadata: Any = ()) -> Call:
+        self.calls.append(Call(self, 1))  # type: ignore[arg-type]
+        return self.calls[-1]
+
+    def pump(self, call: Call) -> None:
+        pass
+
+    def cancel(self, call: Call) -> None:
+        call.finish(ConnectionLost("the call was cancelled"))
+
+
+def test_request_is_cancelled_when_all_its_callers_time_out() -> None:
+    """Otherwise the request would keep a retired connection open."""
+    connection = Silence()
+
+    async def main() -> None:
+        company = CallBatcher(connection, RealClock())
+
+        async def call() -> None:
+            with pytest.raises(RequestTimedOut):
+                await company.call(("counter", "add"), "[]", (), 0.01)
+
+        async with trio.open_nursery() as callers:
+            for _ in range(3):
+                callers.start_soon(call)
+
+    trio.run(main)
+    assert connection.calls and all(call.ended for call in connection.calls)
+
+
+@pytest.mark.parametrize("answer", [b"\xff", b"\x12\x01\xff"])
+def test_malformed_response_fails_each_call_but_not_the_connection(answer: bytes) -> None:
+    refused: list[str] = []
+
+    async def main() -> None:
+        company = CallBatcher(Nonsense(answer), RealClock())
+
+        async def call() -> None:
+            with pytest.raises(RpcError) as raised:
+                await company.call(("counter", "add"), "[]", (), 5.0)
+            refused.append(raised.value.message)
+
+        async with trio.open_nursery() as callers:
+            for _ in range(3):
+                callers.start_soon(call)
+
+    trio.run(main)
+    assert sorted(refused) == [f"expected one message with results for {calls} calls" for calls in (1, 2, 2)]

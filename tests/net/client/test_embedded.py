@@ -1,0 +1,413 @@
+"""Embedded members: the in-process client, and how a member's failure reaches the program."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+import trio.lowlevel
+import trio.testing
+
+import tercet
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.jepsen_like.real.port_reservation import held_ports
+from tercet.sim.world.host import CURRENT_PROCESS
+
+
+class Counter(tercet.StateMachine):
+    """A counter per caller."""
+
+    seen: dict[str, int]
+
+    @tercet.command
+    def add(self, who: str) -> int:
+        """Increment the caller's count and return the total."""
+        self.seen[who] = self.seen.get(who, 0) + 1
+        return sum(self.seen.values())
+
+    @tercet.query
+    def of(self, who: str) -> int:
+        """Return one caller's count."""
+        return self.seen.get(who, 0)
+
+
+NAMES = ("c1", "c2", "c3")
+CLUSTER = ",".join(f"{name}=http://{name}:2380" for name in NAMES)
+
+
+def member(name: str, **flags: Any) -> Any:
+    """Return one member of a cluster of 3, each on its own host."""
+    return tercet.member(
+        name, machines=[Counter], initial_cluster=CLUSTER, listen_peer_urls="http://0.0.0.0:2380",
+        listen_client_urls="http://0.0.0.0:2379", advertise_client_urls=f"http://{name}:2379", **flags,
+    )  # fmt: skip
+
+
+def alone(**flags: Any) -> Any:
+    """Return a single-node member."""
+    return tercet.member("n1", machines=[Counter], **flags)
+
+
+def run(test: Any, clients: int = 0, seed: int = 1) -> Any:
+    """Run a test in a simulated world that has no cluster."""
+    return tercet.SimulatedWorld(seed, clients=clients).run(test)
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_three_embedded_members_tolerate_the_crash_of_any_one(seed: int) -> None:
+    answered = dict.fromkeys(NAMES, 0)
+    unknown = dict.fromkeys(NAMES, 0)
+    is_over = trio.Event()
+
+    async def program(name: str) -> None:
+        async with member(name) as db:
+            while not is_over.is_set():
+                try:
+                    await db.call(Counter.add, name)
+                    answered[name] += 1
+                except tercet.OutcomeUnknown:
+                    unknown[name] += 1
+                except tercet.Rejected:
+                    pass
+                await trio.sleep(0.05)
+
+    async def until_all_count_on() -> None:
+        goal = {name: answered[name] + 5 for name in NAMES}
+        while True:
+            await trio.sleep(0.05)
+            if all(answered[name] >= goal[name] for name in NAMES):
+                return
+
+    async def test(world: tercet.SimulatedWorld) -> dict[str, int]:
+        programs = [host.start(program, str(host)) for host in world.clients]
+        await until_all_count_on()
+        for name in NAMES:
+            with world.crash(name):
+                unknown[name] += 1  # a call may have been in flight
+                await trio.sleep(2)
+            await until_all_count_on()
+        async with tercet.connect("c1:2379") as db:  # external clients can connect too
+            counted = {name: await db.call(Counter.of, name) for name in NAMES}
+        is_over.set()
+        for one in programs:
+            await one.wait()
+        return counted
+
+    counted = run(test, clients=3, seed=seed)
+    for name in NAMES:
+        assert answered[name] - 1 <= counted[name] <= answered[name] + unknown[name] + 1
+
+
+async def use_everything(db: tercet.Client) -> None:
+    """Make every kind of call: unary, server-streaming and bidirectional."""
+    revision = await db.put("a/1", "one")
+    assert await db.get("a/1") == "one"
+    await db.put("a/2", "two" * 100_000)
+    assert len(await db.range(prefix="a/")) == 2  # uses RangeStream
+    async for event in db.watch(prefix="a/", since=revision):
+        assert event.key == "a/2"
+        break
+    key = tercet.Key("a/1")
+    assert await db.txn(when=[key.value == "one"], then=[key.put("1")])
+    async with db.lock("door") as held:
+        await db.put("a/3", "three", held=held)
+    async with db.lease(ttl=1) as lease:
+        await db.put("here", "I am", lease=lease)
+        await trio.sleep(2)  # kept alive
+        assert await db.get("here") == "I am"
+    assert await db.get("here") is None
+    assert await db.call(Counter.add, "ann") == 1
+    assert await db.call("counter.of", "ann") == 1
+    with pytest.raises(tercet.Rejected, match="key is not provided"):
+        await db.put("", "")
+    with pytest.raises(tercet.Rejected, match="no command or query"):
+        await db.call("counter.sub", "ann")
+
+
+def test_in_process_client_supports_the_whole_api() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with alone() as db:
+            await use_everything(db)
+
+    run(test)
+
+
+def test_concurrent_calls_each_get_their_own_result() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        answers: list[int] = []
+
+        async def call(db: tercet.Client) -> None:
+            for _ in range(3):
+                answers.append(await db.call(Counter.add, "ann"))
+
+        async with alone() as db, trio.open_nursery() as nursery:
+            for _ in range(300):
+                nursery.start_soon(call, db)
+        assert sorted(answers) == list(range(1, 901))
+
+    run(test)
+
+
+def test_synchronously_rejected_calls_yield_to_other_tasks() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        turns = 0
+
+        async def other() -> None:
+            nonlocal turns
+            while True:
+                turns += 1
+                await trio.lowlevel.checkpoint()
+
+        async with alone() as db, trio.open_nursery() as nursery:
+            await db.call(Counter.add, "ann")
+            nursery.start_soon(other)
+            refused: Any = (db.put, "", ""), (db.call, "counter.sub"), (db.call, Counter.add)
+            for call, *arguments in refused:
+                before = turns
+                for _ in range(5):
+                    with pytest.raises(tercet.Rejected):
+                        await call(*arguments)
+                assert turns >= before + 4
+            nursery.cancel_scope.cancel()
+
+    run(test)
+
+
+def test_unread_watch_does_not_block_writes() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with alone() as db:
+            begin = await db.put("log", "")
+            changes = aiter(db.watch("log", since=begin))
+            for number in range(40):
+                await db.put("log", f"{number} " + "x" * 100_000)
+            assert [(await anext(changes)).value.split()[0] for _ in range(40)] == list(map(str, range(40)))
+
+    run(test)
+
+
+def test_blocked_event_loop_costs_only_the_leadership() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        goes_on = trio.Event()
+
+        async def program(name: str) -> None:
+            async with member(name) as db:
+                status = await db._client.status()
+                if status.header.member_id == status.leader:
+                    assert await db.call(Counter.add, name) == 1
+                    CURRENT_PROCESS.get().host.stall(5 * 10**9)  # like time.sleep(5)
+                    with suppress(tercet.OutcomeUnknown):  # it is a stale leader now
+                        await db.call(Counter.add, name)
+                    goes_on.set()
+                    assert await db.call(Counter.of, name) in (1, 2)
+                    await trio.sleep(1)
+                    return
+                leader = status.leader
+                while leader in (0, status.leader):
+                    await trio.sleep(0.1)
+                    leader = (await db._client.status()).leader
+                assert await db.call(Counter.add, name) in (2, 3)
+                assert not goes_on.is_set()
+                await goes_on.wait()
+
+        await world.run_clients(lambda: program(CURRENT_PROCESS.get().host.name))
+
+    run(test, clients=3)
+
+
+async def until_refused(db: tercet.Client) -> None:
+    """Write until a put fails."""
+    while True:
+        await db.put("a", "x" * 1_000_000)
+
+
+async def several_until_refused(db: tercet.Client) -> None:
+    """Like ``until_refused``, in several tasks whose errors form a group."""
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(until_refused, db)
+
+
+async def for_ever(db: tercet.Client) -> None:
+    """Write forever and ignore errors."""
+    while True:
+        with suppress(tercet.TercetError):
+            await db.put("a", "x" * 1_000_000)
+
+
+async def own_error(db: tercet.Client) -> None:
+    """Write until a put fails, and raise a different exception."""
+    try:
+        await until_refused(db)
+    except tercet.TercetError as error:
+        raise ZeroDivisionError from error
+
+
+BODIES = [
+    (until_refused, tercet.MemberStopped), (several_until_refused, tercet.MemberStopped),
+    (for_ever, tercet.MemberStopped), (own_error, ZeroDivisionError),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("body", "expected"), BODIES)
+def test_full_disk_stops_the_body_with_a_recovery_hint(body: Any, expected: type[Exception]) -> None:
+    async def program(world: tercet.SimulatedWorld) -> None:
+        async with alone() as db:
+            await db.put("a", "1")
+            world.inflict("disk-full", "c1", amount=1)
+            await body(db)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        with pytest.raises(expected) as caught:
+            await world.clients[0].run(program, world)
+        if expected is tercet.MemberStopped:
+            assert "no space left on the disk" in str(caught.value)
+
+    run(test, clients=1)
+
+
+@pytest.mark.parametrize("puts", [False, True])
+def test_removed_member_raises_member_stopped(puts: bool) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        ended: list[str] = []
+        is_over = trio.Event()
+
+        async def program(name: str) -> None:
+            try:
+                async with member(name) as db:
+                    if name == "c1":
+                        await trio.sleep(6)  # removal requires peers to have been connected for a while
+                        members = await db._client.members()
+                        gone = next(one.id for one in members if one.name == "c3")
+                        await db._client.call(
+                            "/etcdserverpb.Cluster/MemberRemove", rpc.MemberRemoveRequest(ID=gone),
+                            rpc.MemberRemoveResponse.FromString,
+                        )  # fmt: skip
+                    while puts and name == "c3":
+                        await db.put("a", "1")
+                    await is_over.wait()
+            except tercet.MemberStopped as stopped:
+                ended.append(f"{name}: {stopped}")
+                is_over.set()
+
+        await world.run_clients(lambda: program(CURRENT_PROCESS.get().host.name))
+        (said,) = ended
+        assert said.startswith("c3: c3 was removed from the cluster")
+
+    run(test, clients=3)
+
+
+def test_body_exception_propagates_and_stops_the_member() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        with pytest.raises(ZeroDivisionError):
+            async with alone():
+                _ = 1 // 0
+        async with alone():  # the first member released its resources
+            pass
+
+    run(test)
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        ({"dta_dir": "x"}, "did you mean data-dir"),
+        ({"election_timeout": 10}, "at least as 5 times"),
+        ({"initial_cluster": "n2=http://127.0.0.1:2380"}, "n1"),
+        ({"proxy": "on"}, "do not start a member"),
+        ({"help": True}, "do not start a member"),
+        ({"timeout": 0}, "timeout must be > 0"),
+    ],
+)
+def test_invalid_flags_are_rejected(flags: dict[str, Any], text: str) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        with pytest.raises((ValueError, tercet.MemberStopped), match=text):
+            async with alone(**flags):
+                pass
+
+    run(test)
+
+
+def test_embedded_member_requires_trio() -> None:
+    async def test() -> None:
+        async with alone():
+            pass
+
+    with pytest.raises(RuntimeError, match="requires Trio"):
+        asyncio.run(test())
+
+
+# On the real host.
+
+
+@pytest.fixture
+def places(tmp_path: Path) -> Iterator[dict[str, str]]:
+    """Flags for a member on free ports."""
+    with ExitStack() as held:
+        client, peer = (f"http://127.0.0.1:{port}" for port in held_ports(2, held))
+        yield {
+            "data_dir": str(tmp_path / "n1"),
+            "initial_cluster": f"n1={peer}",
+            "listen_client_urls": client,
+        }
+
+
+async def test_real_member_keeps_its_state_across_restarts(places: dict[str, str]) -> None:
+    for times in (1, 2):
+        async with alone(**places) as db:
+            assert await db.call(Counter.add, "ann") == times
+            async with tercet.connect(places["listen_client_urls"]) as other:
+                assert await other.call(Counter.of, "ann") == times
+
+
+async def test_gc_is_unfrozen_after_the_member_stops(places: dict[str, str]) -> None:
+    async with alone(**places):
+        assert gc.get_freeze_count()
+    assert not gc.get_freeze_count()
+
+
+async def test_second_member_with_the_same_ports_fails_to_start(places: dict[str, str]) -> None:
+    async with alone(**places):
+        with pytest.raises(tercet.MemberStopped, match=r"in use|address already"):
+            async with alone(**places):
+                pass
+
+
+async def test_a_member_with_machines_runs_outside_the_main_thread(places: dict[str, str]) -> None:
+    async def add() -> int:
+        async with alone(**places) as db:
+            total: int = await db.call(Counter.add, "ann")
+            return total
+
+    assert await trio.to_thread.run_sync(trio.run, add) == 1
+
+
+async def test_write_whose_fsync_failed_is_never_visible(
+    places: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither the writer nor a watcher in the member's own process sees an entry whose fsync failed."""
+    told: list[object] = []
+
+    def fail(descriptor: int) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    async def watch(db: tercet.Client) -> None:
+        async with db.watch("a") as events:
+            async for event in events:
+                told.append(event)
+
+    with pytest.raises((BaseExceptionGroup, tercet.TercetError)):
+        async with alone(**places, enable_v2=True) as db, trio.open_nursery() as nursery:
+            await db.put("b", "0")
+            nursery.start_soon(watch, db)
+            await trio.testing.wait_all_tasks_blocked()
+            monkeypatch.setattr(os, "fdatasync", fail)
+            told.append(await db.put("a", "1"))
+    assert not told

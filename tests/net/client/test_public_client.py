@@ -1,0 +1,335 @@
+"""The key-value API of ``Client``, against unmodified members in a simulated world."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+
+import tercet
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.world import World
+from tercet.sim.cluster import SIGNED_TOKENS
+
+from .world import Setting, with_cluster
+
+
+def test_results_have_the_string_type_of_the_key() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            revision = await db.put("greeting", "hello")
+            assert await db.get("greeting") == "hello"
+            assert await db.get(b"greeting") == b"hello"
+            assert await db.get("nothing") is None
+            entry = await db.entry("greeting")
+            assert entry == tercet.KeyValue("greeting", "hello", revision, revision, 1, 0)
+            await db.put(b"raw", b"\xff\x00")
+            strange = await db.get("raw")
+            assert strange is not None
+            await db.put("copy", strange)
+            assert await db.get(b"copy") == b"\xff\x00"
+
+    with_cluster(test)
+
+
+def test_prefix_selects_all_keys_that_start_with_it() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            for name in ("a/1", "a/2", "b/1"):
+                last = await db.put(name, name.upper())
+            listing = await db.range(prefix="a/")
+            assert listing.as_dict() == {"a/1": "A/1", "a/2": "A/2"}
+            assert (listing.revision, listing.more) == (last, False)
+            assert [row.key for row in await db.range(prefix="")] == ["a/1", "a/2", "b/1"]
+            assert await db.delete(prefix="a/") == 2
+            assert len(await db.range(prefix=b"", limit=5)) == 1
+            assert len(await db.range(prefix="", revision=last)) == 3
+
+    with_cluster(test)
+
+
+def test_watch_since_a_listing_has_no_gap_and_no_duplicate() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            await db.put("jobs/1", "old")
+            listing = await db.range(prefix="jobs/")
+            await db.put("jobs/1", "new")
+            await db.delete("jobs/1")
+            await db.put("jobs/2", "")
+            seen = []
+            async for event in db.watch(prefix="jobs/", since=listing.revision):
+                seen.append((event.key, event.value, event.created))
+                if len(seen) == 3:
+                    break
+            assert seen == [("jobs/1", "new", False), ("jobs/1", None, False), ("jobs/2", "", True)]
+
+    with_cluster(test)
+
+
+def test_abandoned_watch_is_cancelled_at_the_next_change() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            async for _ in db.watch("k", since=await db.put("k", "1") - 1):
+                break
+            current = db._client._current
+            assert current is not None and not current.idle
+            await db.put("k", "2")
+            await setting.sim.sleep(0.1)
+            assert current.idle
+
+    with_cluster(test)
+
+
+def test_put_with_if_revision_fails_on_a_stale_revision() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            first = await db.put("k", "1", if_revision=0)
+            with pytest.raises(tercet.Conflict, match="'k' is not at revision 0"):
+                await db.put("k", "2", if_revision=0)
+            second = await db.put("k", "2", if_revision=first)
+            assert second > first
+            assert await db.get("k") == "2"
+
+    with_cluster(test)
+
+
+def test_applied_conditional_put_is_never_reported_as_a_conflict() -> None:
+    async def test(setting: Setting) -> None:
+        sim = setting.sim
+        answers = sim.network.links(["n1"], ["app"])
+
+        async def lose_the_answer(_: World) -> None:
+            await sim.sleep(1.0)
+            sim.network.reset_between(sim.host("app"), sim.host("n1"))
+            for link in answers:
+                link.cut -= 1
+
+        async with setting.connect() as db:
+            await db.get("a")
+            for link in answers:
+                link.cut += 1
+            sim.start("nurse", lose_the_answer)
+            with pytest.raises(tercet.OutcomeUnknown):
+                await db.put("a", "mine", if_revision=0, idempotent=True)
+            assert await db.get("a") == "mine"
+
+    with_cluster(test)
+
+
+def test_txn_runs_one_branch_and_rejects_invalid_arguments() -> None:
+    async def test(setting: Setting) -> None:
+        greeting, count = tercet.Key("greeting"), tercet.Key("count")
+        async with setting.connect() as db:
+            await db.put("greeting", "hello")
+            done = await db.txn(
+                when=[greeting.value == "hello", count.missing],
+                then=[greeting.put("hallo"), count.put("1"), count.get()],
+                otherwise=[greeting.get()],
+            )
+            assert done
+            assert (done.results[:2], done.results[2].value) == ((None, None), "1")
+            again = await db.txn(when=[count.version > 1], otherwise=[greeting.get(), count.delete()])
+            assert not again
+            assert (again.results[0].value, again.results[1]) == ("hallo", 1)
+            with pytest.raises(TypeError, match=r"expected a condition such as .* got False"):
+                await db.txn(when=[greeting == "hello"])  # type: ignore[list-item]
+            with pytest.raises(TypeError, match=r"expected an operation such as"):
+                await db.txn(then=["hello"])  # type: ignore[list-item]
+            with pytest.raises(TypeError, match=r"expected an async function that takes the transaction"):
+                await db.transaction(lambda txn: txn.put("greeting", "hi"))  # type: ignore[arg-type,return-value]
+
+    with_cluster(test)
+
+
+def test_optimistic_transaction_retries_on_conflict() -> None:
+    async def test(setting: Setting) -> None:
+        runs = 0
+
+        async def add(txn: tercet.Transaction) -> int:
+            nonlocal runs
+            runs += 1
+            total = int(await txn.get("total") or "0") + 1
+            txn.put("total", str(total))
+            assert await txn.get("total") == str(total)
+            return total
+
+        async def program(db: tercet.Client) -> None:
+            for _ in range(20):
+                await db.transaction(add)
+
+        hosts = ("a", "b", "c")
+        for host in hosts:
+            setting.start(host, program)
+        await setting.ended(*hosts)
+        async with setting.connect() as db:
+            assert await db.get("total") == "60"
+        assert runs > 60
+
+    with_cluster(test)
+
+
+def test_transaction_detects_keys_added_or_deleted_in_a_range_it_read() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            await db.put("rows/1", "")
+            await db.put("rows/2", "")
+            changes = [partial(db.put, "rows/3", ""), partial(db.delete, "rows/1"), partial(db.put, "x", "")]
+
+            async def count(txn: tercet.Transaction) -> None:
+                rows = await txn.range(prefix="rows/")
+                if changes:
+                    await changes.pop(0)()
+                txn.put("count", str(len(rows)))
+
+            await db.transaction(count)
+            assert await db.get("count") == "2"
+            assert changes == []  # the last change was outside the range
+
+    with_cluster(test)
+
+
+async def _enable_auth(setting: Setting) -> None:
+    """Create the user root and enable authentication."""
+    client = open_client(setting.sim.world_for("app"), setting.cluster.endpoints)
+    async with client:
+        for method, request, answer in (
+            ("UserAdd", rpc.AuthUserAddRequest(name="root", password="secret"), rpc.AuthUserAddResponse),
+            ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"),
+             rpc.AuthUserGrantRoleResponse),
+            ("AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse),
+        ):  # fmt: skip
+            await client.call(f"/etcdserverpb.Auth/{method}", request, answer.FromString)
+
+
+def test_client_with_credentials_works_with_auth_on_and_off() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect(user="root", password="secret") as db:
+            await db.put("a", "1")
+        await _enable_auth(setting)
+        async with setting.connect(user="root", password="secret") as db, db.lock("l", ttl=2):
+            await setting.sim.sleep(5)
+            assert await db.get("a") == "1"
+        with pytest.raises(tercet.Rejected, match="invalid user ID or password"):
+            async with setting.connect(user="root", password="wrong"):
+                pass
+        async with setting.connect() as db:
+            with pytest.raises(tercet.Rejected, match="user name is empty"):
+                await db.get("a")
+
+    with_cluster(test)
+
+
+def test_locks_watches_and_reads_survive_token_expiry() -> None:
+    async def test(setting: Setting) -> None:
+        await _enable_auth(setting)
+        sim, seen = setting.sim, list[str | None]()
+
+        async def read(db: tercet.Client, after: float) -> None:
+            await sim.sleep(after)
+            seen.append(await db.get("a"))
+
+        root = partial(setting.connect, user="root", password="secret")
+        async with root() as db, db.lock("l", ttl=9) as held, root() as other, other.watch("a") as changes:
+            await db.put("a", "1", held=held)
+            assert (await anext(changes)).value == "1"
+            await sim.sleep(20)
+            async with trio.open_nursery() as nursery:
+                for number in range(40):
+                    nursery.start_soon(read, db, number * 0.002)
+            assert seen == ["1"] * 40
+            sim.network.reset_between(sim.host("app"), sim.host("n1"))
+            await db.put("a", "2", held=held, idempotent=True)
+            assert (await anext(changes)).value == "2"
+
+    with_cluster(test, options={"auth_token_ttl": 1.0})
+
+
+async def _add_user(setting: Setting, name: str) -> None:
+    """Add a user, which invalidates all existing JWTs."""
+    async with open_client(setting.sim.world_for("app"), setting.cluster.endpoints) as client:
+        client.metadata = (("token", await _token_of_root(client)),)
+        request = rpc.AuthUserAddRequest(name=name, password="x")
+        await client.call("/etcdserverpb.Auth/UserAdd", request, rpc.AuthUserAddResponse.FromString)
+
+
+async def _token_of_root(client: RpcClient) -> str:
+    request = rpc.AuthenticateRequest(name="root", password="secret")
+    read = rpc.AuthenticateResponse.FromString
+    return str((await client.call("/etcdserverpb.Auth/Authenticate", request, read)).token)
+
+
+@pytest.mark.parametrize("options", [{}, {"auth_token": SIGNED_TOKENS}], ids=["simple", "signed"])
+def test_watch_resumes_after_the_auth_revision_changes(options: dict[str, str]) -> None:
+    async def test(setting: Setting) -> None:
+        await _enable_auth(setting)
+        sim, root = setting.sim, partial(setting.connect, user="root", password="secret")
+        async with root() as db, root() as other, other.watch("a") as changes:
+            for name in ("ann", "ben", "cat"):
+                await _add_user(setting, name)
+                sim.network.reset_between(sim.host("app"), sim.host("n1"))
+                await db.put("a", name, idempotent=True)
+                assert (await anext(changes)).value == name
+
+    with_cluster(test, options=options)
+
+
+def test_client_logs_in_when_auth_is_enabled_after_it_connects() -> None:
+    async def test(setting: Setting) -> None:
+        root = partial(setting.connect, user="root", password="secret")
+        async with root() as db, db.lock("l", ttl=2) as held, root() as other, other.watch("a") as changes:
+            await db.put("a", "1", held=held)
+            assert (await anext(changes)).value == "1"
+            await _enable_auth(setting)
+            await db.put("a", "2", held=held)
+            assert (await anext(changes)).value == "2"
+            await setting.sim.sleep(5)
+            await db.put("a", "3", held=held)
+            assert (await anext(changes)).value == "3"
+
+    with_cluster(test)
+
+
+def test_errors_state_the_cause_and_the_next_step() -> None:
+    async def test(setting: Setting) -> None:
+        async with tercet.connect("nowhere:2379", timeout=1) as db:
+            with pytest.raises(tercet.Unreachable, match="timed out connecting to nowhere:2379; check that"):
+                await db.get("a")
+        async with setting.connect() as db:
+            await db.put("a", "1")
+            for member in ("n2", "n3"):
+                setting.sim.crash(member)
+            with pytest.raises(tercet.OutcomeUnknown, match="Put timed out; the cluster may have no quorum"):
+                await db.put("a", "2")
+            with pytest.raises(TypeError, match="expected str or bytes, got 3; serialize it first"):
+                await db.put("a", 3)  # type: ignore[arg-type]
+            with pytest.raises(TypeError, match="pass either a key or prefix="):
+                await db.range()
+
+    with_cluster(test, size=3)
+
+
+def test_client_used_outside_async_with_raises() -> None:
+    async def test(setting: Setting) -> None:
+        db = setting.connect()
+        with pytest.raises(RuntimeError, match="async with tercet"):
+            await db.put("a", "b")
+
+    with_cluster(test)
+
+
+def test_transaction_above_max_txn_ops_is_rejected_with_a_hint() -> None:
+    async def test(setting: Setting) -> None:
+        async with setting.connect() as db:
+            for number in range(130):
+                await db.put(f"jobs/{number}", "")
+
+            async def count(txn: tercet.Transaction) -> None:
+                txn.put("count", str(len(await txn.range(prefix="jobs/"))))
+
+            with pytest.raises(tercet.Rejected, match="counts toward --max-txn-ops"):
+                await db.transaction(count)
+            assert await db.get("count") is None
+
+    with_cluster(test)

@@ -1,0 +1,89 @@
+"""Tests that commit notifications piggyback on the next append, or are sent shortly after."""
+
+from __future__ import annotations
+
+from tercet.core.machine import ApplyResult, Command
+from tercet.core.raft.types import AppendRequest, HeartbeatRequest, Message
+from tercet.core.rpc_errors import RpcError
+from tercet.net.node.commit_notify import TURNS, CommitNotifier
+
+from ..node_bench import Bench, on_bench, put
+
+
+def notice(commit: int, *, to: int = 2, quiet: bool = True, lost: bool = False) -> HeartbeatRequest:
+    return HeartbeatRequest(sender=1, to=to, term=1, leader_commit=commit, quiet=quiet, lost=lost)
+
+
+def append(commit: int, *, to: int = 2) -> AppendRequest:
+    return AppendRequest(
+        sender=1, to=to, term=1, prev_log_index=9, prev_log_term=1, entries=(), leader_commit=commit
+    )
+
+
+def test_append_replaces_a_pending_commit_notification() -> None:
+    notices = CommitNotifier()
+    assert notices.hold([notice(5), notice(5, to=3)]) == []
+    assert notices.hold([append(5)]) == [append(5)]
+    assert [notices.turned() for _ in range(TURNS)] == [*[[]] * (TURNS - 1), [notice(5, to=3)]]
+    assert not notices
+
+
+def test_stale_append_leaves_the_newest_notification_pending() -> None:
+    notices = CommitNotifier()
+    assert notices.hold([notice(5), notice(6), append(5)]) == [append(5)]
+    assert [notices.turned() for _ in range(TURNS)][-1] == [notice(6)]
+
+
+def test_regular_and_lost_heartbeats_are_not_delayed() -> None:
+    beats: list[Message] = [notice(5, quiet=False), notice(5, lost=True)]
+    notices = CommitNotifier()
+    assert notices.hold(beats) == beats
+    assert not notices
+
+
+def test_followers_learn_of_a_commit_without_a_following_append() -> None:
+    async def test(bench: Bench) -> None:
+        await bench.lead()
+        bench.sent.messages.clear()
+        bench.put(b"a")
+        await bench.settle()
+        bench.acknowledge(2)
+        await bench.settle()
+        told = [beat for beat in bench.sent.take(HeartbeatRequest) if beat.quiet]
+        assert [(beat.to, beat.leader_commit) for beat in told] == [(2, 2)]
+
+    on_bench(test, 3)
+
+
+def test_notification_queued_during_a_tick_is_sent_promptly() -> None:
+    """The tick runs an iteration while the loop is asleep."""
+
+    async def test(bench: Bench) -> None:
+        await bench.lead()
+        bench.sent.messages.clear()
+        bench.node._send.append(notice(2))
+        while not (beats := bench.sent.take(HeartbeatRequest)):  # sent by a tick
+            await bench.settle()
+        await bench.settle()
+        assert notice(2) in beats + bench.sent.take(HeartbeatRequest)
+
+    on_bench(test, 3)
+
+
+def test_immediate_next_write_carries_the_commit_index() -> None:
+    async def test(bench: Bench) -> None:
+        def again(outcome: ApplyResult | RpcError) -> None:
+            assert isinstance(outcome, ApplyResult)
+            bench.put(b"b")
+
+        await bench.lead()
+        bench.node.propose(Command.PUT, put(b"a"), again)
+        await bench.settle()
+        bench.sent.messages.clear()
+        bench.acknowledge(2)
+        await bench.settle()
+        assert [beat for beat in bench.sent.take(HeartbeatRequest) if beat.quiet] == []
+        appends = [one for one in bench.sent.take(AppendRequest) if one.to == 2]
+        assert [(one.entries[0].index, one.leader_commit) for one in appends] == [(3, 2)]
+
+    on_bench(test, 3)

@@ -1,0 +1,79 @@
+"""Tests for the proposal queue: batching, retry order and expiry."""
+
+from __future__ import annotations
+
+from tercet.core.machine import Command, Machine
+from tercet.core.raft.types import Change, ChangeKind, ConfChange, Event, Propose, ProposeConfChange
+from tercet.net.node.apply import Applier
+from tercet.net.node.interfaces import COMMAND_HEADER
+from tercet.net.node.proposal_queue import ProposalQueue
+
+ME, OTHER = 7, 8
+
+
+def data_of(sequence: int, *, member: int = ME, size: int = 0) -> bytes:
+    return COMMAND_HEADER.pack(Command.PUT, member, sequence) + bytes(size)
+
+
+def change_of(sequence: int, *, member: int = ME) -> ConfChange:
+    return ConfChange((Change(ChangeKind.ADD_VOTER, 9),), context=data_of(sequence, member=member))
+
+
+def waiting_for(*sequences: int, batch_bytes: int = 1000) -> tuple[ProposalQueue, Applier]:
+    """Return an empty queue and an applier with pending proposals for these sequence numbers."""
+    applier = Applier(Machine(), ME)
+    applier.waiters = {sequence: (lambda _: None, 10.0, 0) for sequence in sequences}
+    return ProposalQueue(ME, applier, batch_bytes), applier
+
+
+def proposed(events: list[Event]) -> list[bytes]:
+    return [data for event in events if isinstance(event, Propose) for data in event.entries]
+
+
+def test_writes_are_batched_in_order_within_the_size_limit() -> None:
+    proposing, _ = waiting_for(1, 2, 3, 4, batch_bytes=180)
+    proposing.entries = [data_of(1, size=80), data_of(2, size=80), data_of(3, size=500), data_of(4)]
+    events = proposing.take()
+    assert [len(event.entries) for event in events if isinstance(event, Propose)] == [1, 1, 1, 1]
+    proposing.entries = [data_of(1, size=40), data_of(2, size=40), data_of(3, size=150)]
+    events = proposing.take()
+    assert [len(event.entries) for event in events if isinstance(event, Propose)] == [2, 1]
+    assert proposed(events) == [data_of(1, size=40), data_of(2, size=40), data_of(3, size=150)]
+    assert proposing.take() == []
+
+
+def test_dropped_proposals_are_retried_first_at_the_next_tick() -> None:
+    proposing, _ = waiting_for(1, 2, 3)
+    proposing.entries = [data_of(2)]
+    proposing.changes = [change_of(3)]
+    proposing.hold((data_of(1),), (), 0.0)
+    assert not proposing.ready
+    proposing.sweep(0.1)
+    assert proposing.ready
+    assert proposing.take() == [Propose((data_of(1), data_of(2))), ProposeConfChange(change_of(3))]
+    assert not proposing.ready
+
+
+def test_completed_proposals_are_removed_from_the_queue() -> None:
+    proposing, applier = waiting_for(1, 2, 3, 4)
+    proposing.entries = [data_of(1), data_of(2)]
+    proposing.changes = [change_of(3), change_of(4)]
+    del applier.waiters[1], applier.waiters[3]
+    proposing.sweep(0.1)
+    assert proposing.take() == [Propose((data_of(2),)), ProposeConfChange(change_of(4))]
+    proposing.hold((data_of(1),), (change_of(3),), 0.2)
+    proposing.sweep(0.3)
+    assert proposing.take() == []
+
+
+def test_forwarded_proposals_are_retried_until_they_expire() -> None:
+    proposing, _ = waiting_for(1)
+    proposing.hold((data_of(1, member=OTHER), data_of(1)), (change_of(2, member=OTHER),), 0.0)
+    proposing.sweep(1.0)
+    assert proposing.take() == [
+        Propose((data_of(1),)), Propose((data_of(1, member=OTHER),)),
+        ProposeConfChange(change_of(2, member=OTHER)),
+    ]  # fmt: skip
+    proposing.hold((data_of(1, member=OTHER),), (), 1.0)
+    proposing.sweep(100.0)
+    assert proposing.take() == []

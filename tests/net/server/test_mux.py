@@ -1,0 +1,507 @@
+"""Tests for the client server on real sockets: protocol detection, draining, deadlines, slow clients."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Callable
+
+import h2.config
+import h2.connection
+import h2.events
+import pytest
+import trio
+import trio.testing
+from google.protobuf.message import DecodeError
+from hpack import Encoder
+
+from tercet.core.errors import Corruption
+from tercet.core.rpc_errors import KEY_NOT_FOUND
+from tercet.core.wire.grpc import MessageReader, frame_message
+from tercet.core.wire.http2.frames import PREFACE, settings_frame
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.net.config import MemberConfig
+from tercet.net.connection_limits import ConnectionLimiter
+from tercet.net.real.world import real_world
+from tercet.net.server.call import StreamCall, UnaryCall
+from tercet.net.server.grpc.metrics import front_samples
+from tercet.net.server.http.connection import make_site_handler, only_http
+from tercet.net.server.http.fast_path import FastRequest, Reply
+from tercet.net.server.http.handlers import Handlers
+from tercet.net.server.limits import ServerLimits
+from tercet.net.server.mux import ClientServer
+from tercet.net.world import Connection, World
+
+from ...core.wire.http2_tools import DATA, GOAWAY, HEADERS, Frame, frame, split_frames
+from .http_harness import Methods, Node
+from .stub_server import Services, echo, echo_stream, serving
+
+PUT = "/etcdserverpb.KV/Put"
+WATCH = "/etcdserverpb.Watch/Watch"
+
+
+class Client:
+    """A single-connection gRPC client built on ``h2``."""
+
+    def __init__(self, transport: Connection) -> None:
+        self.transport = transport
+        self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
+        self.h2.initiate_connection()
+        self.data: dict[int, bytes] = {}
+        self.status: dict[int, dict[str, str]] = {}
+        self.ended: list[int] = []
+        self.goaways: list[tuple[int, int]] = []
+        self.acknowledge = True
+
+    async def begin(
+        self, path: str, *more: tuple[str, str], message: bytes | None = b"hello", end: bool = True
+    ) -> int:
+        stream_id = self.h2.get_next_available_stream_id()
+        fields = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "test")]
+        fields += [("content-type", "application/grpc"), ("te", "trailers"), *more]
+        self.h2.send_headers(stream_id, fields)
+        if message is not None:
+            data = frame_message(message)
+            while len(data) > 16000:
+                self.h2.send_data(stream_id, data[:16000])
+                data = data[16000:]
+            self.h2.send_data(stream_id, data, end_stream=end)
+        await self.push()
+        return stream_id
+
+    async def push(self) -> None:
+        await self.transport.send_all(self.h2.data_to_send())
+
+    async def pump(self) -> bool:
+        """Process one read. Return False at EOF."""
+        data = await self.transport.receive(65536)
+        for event in self.h2.receive_data(data):
+            if isinstance(event, h2.events.DataReceived):
+                self.data[event.stream_id] = self.data.get(event.stream_id, b"") + event.data
+                if self.acknowledge:
+                    self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
+                named = {bytes(k).decode(): bytes(v).decode() for k, v in event.headers}
+                self.status.setdefault(event.stream_id, {}).update(named)
+            elif isinstance(event, h2.events.StreamEnded):
+                self.ended.append(event.stream_id)
+            elif isinstance(event, h2.events.ConnectionTerminated):
+                self.goaways.append((int(event.error_code or 0), int(event.last_stream_id or 0)))
+        with contextlib.suppress(OSError):
+            await self.push()
+        return bool(data)
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        with trio.fail_after(90):
+            while not condition():
+                assert await self.pump(), "the connection ended"
+
+    async def finish(self, stream_id: int) -> tuple[str, list[bytes]]:
+        """Wait for a call to end and return its status and messages."""
+        await self.until(lambda: stream_id in self.ended)
+        messages = MessageReader(1 << 30, "").feed(self.data.get(stream_id, b""))
+        return self.status[stream_id]["grpc-status"], messages
+
+
+@contextlib.asynccontextmanager
+async def _client(address: str):  # type: ignore[no-untyped-def]
+    host, _, port = address.rpartition(":")
+    world = real_world("front-client", write_log=lambda line: None)
+    transport = await world.net.connect(host, int(port))
+    try:
+        yield Client(transport)
+    finally:
+        transport.close()
+
+
+async def test_unary_calls_and_streams_share_a_connection() -> None:
+    async with (
+        serving(Services({PUT: echo}, {WATCH: echo_stream})) as (_, address),
+        _client(address) as client,
+    ):
+        watch = await client.begin(WATCH, message=b"one", end=False)
+        put = await client.begin(PUT, message=b"x" * 30_000)
+        assert await client.finish(put) == ("0", [b"x" * 30_000])
+        client.h2.send_data(watch, frame_message(b"two"), end_stream=True)
+        await client.push()
+        assert await client.finish(watch) == ("0", [b"one", b"two"])
+
+
+async def test_handler_may_respond_later_and_only_the_first_response_counts() -> None:
+    kept: list[UnaryCall] = []
+    async with serving(Services({PUT: kept.append})) as (front, address), _client(address) as client:
+        first = await client.begin(PUT)
+        second = await client.begin(PUT, ("token", "abc"))
+        with trio.fail_after(90):
+            while len(kept) < 2:
+                await trio.lowlevel.checkpoint()
+        assert kept[1].metadata["token"] == "abc"
+        kept[1].reply(b"second")
+        kept[0].fail(5, "gone")
+        kept[0].reply(b"too late")
+        front.flusher.flush()
+        assert await client.finish(second) == ("0", [b"second"])
+        assert await client.finish(first) == ("5", [])
+        assert client.status[first]["grpc-message"] == "gone"
+
+
+async def test_rpc_error_or_decode_error_fails_only_that_call() -> None:
+    def handle(call: UnaryCall) -> None:
+        if call.message == b"key":
+            raise KEY_NOT_FOUND.with_traceback(None)
+        if call.message == b"junk":
+            raise DecodeError("bad bytes")
+        call.reply(b"fine")
+
+    async def stream(call: StreamCall) -> None:
+        await call.receive()
+        raise KEY_NOT_FOUND.with_traceback(None)
+
+    async with serving(Services({PUT: handle}, {WATCH: stream})) as (_, address), _client(address) as client:
+        for message, status in [(b"key", "3"), (b"junk", "13"), (b"x", "0")]:
+            assert (await client.finish(await client.begin(PUT, message=message)))[0] == status
+        assert (await client.finish(await client.begin(WATCH)))[0] == "3"
+
+
+async def test_expired_deadline_fails_unary_calls_and_streams() -> None:
+    ended = trio.Event()
+
+    async def stream(call: StreamCall) -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            ended.set()
+
+    services = Services({PUT: lambda call: None}, {WATCH: stream})
+    async with serving(services) as (front, address), _client(address) as client:
+        short = ("grpc-timeout", "20m")
+        for path in (PUT, WATCH):
+            stream_id = await client.begin(path, short)
+            assert (await client.finish(stream_id))[0] == "4"
+        partial = await client.begin(PUT, short, message=None)
+        assert (await client.finish(partial))[0] == "4"
+        with trio.fail_after(90):
+            await ended.wait()
+        assert front.open_connections == 1
+
+
+async def test_stream_reset_cancels_the_handler() -> None:
+    started, cancelled = trio.Event(), trio.Event()
+
+    async def stream(call: StreamCall) -> None:
+        started.set()
+        try:
+            await call.receive()
+            await call.receive()
+        finally:
+            cancelled.set()
+
+    async with serving(Services(stream={WATCH: stream})) as (_, address), _client(address) as client:
+        stream_id = await client.begin(WATCH, end=False)
+        with trio.fail_after(90):
+            await started.wait()
+            client.h2.reset_stream(stream_id, 8)
+            await client.push()
+            await cancelled.wait()
+
+
+async def test_disconnect_cancels_streams_and_discards_late_responses() -> None:
+    kept: list[UnaryCall] = []
+    cancelled = trio.Event()
+
+    async def stream(call: StreamCall) -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            cancelled.set()
+
+    async with serving(Services({PUT: kept.append}, {WATCH: stream})) as (front, address):
+        async with _client(address) as client:
+            await client.begin(WATCH, end=False)
+            await client.begin(PUT)
+            with trio.fail_after(90):
+                while not kept:
+                    await trio.lowlevel.checkpoint()
+        with trio.fail_after(90):
+            await cancelled.wait()
+            while front.open_connections:
+                await trio.lowlevel.checkpoint()
+        kept[0].reply(b"nobody hears")
+        front.flusher.flush()
+        assert not front.flusher.dirty
+
+
+async def test_fragmented_http1_request_reaches_the_http1_handler() -> None:
+    async def http1(world: World, conn: Connection, first: bytes) -> None:
+        while b"\r\n\r\n" not in first:
+            first += await conn.receive(100)
+        await conn.send_all(b"HTTP/1.1 200 OK\r\n\r\n" + first.split()[0])
+
+    async with serving(Services({PUT: echo}), http1=http1) as (_, address):
+        for cut in (1, 3, 30):
+            async with _client(address) as client:
+                data = b"PRINT / HTTP/1.1\r\nhost: x\r\n\r\n"
+                await client.transport.send_all(data[:cut])
+                await trio.testing.wait_all_tasks_blocked()
+                await client.transport.send_all(data[cut:])
+                answer = b""
+                with trio.fail_after(90):
+                    while more := await client.transport.receive(100):
+                        answer += more
+                assert answer == b"HTTP/1.1 200 OK\r\n\r\nPRINT"
+
+
+async def test_fragmented_preface_is_detected_as_http2() -> None:
+    async with serving(Services({PUT: echo})) as (_, address), _client(address) as client:
+        hello = client.h2.data_to_send()
+        for cut in (hello[:2], hello[2:20], hello[20:]):
+            await client.transport.send_all(cut)
+            await trio.testing.wait_all_tasks_blocked()
+        assert await client.finish(await client.begin(PUT)) == ("0", [b"hello"])
+
+
+class Faulty:
+    """A fast-path handler that always raises."""
+
+    def take(self, request: FastRequest, reply: Reply) -> bool:
+        raise Corruption("damaged") if request.target == b"/bad" else OSError("a fault of ours")
+
+
+@pytest.mark.parametrize("shared", [True, False], ids=["the port of gRPC", "a port of its own"])
+async def test_handler_exception_closes_the_connection_unless_it_is_fatal(shared: bool) -> None:
+    handler = make_site_handler(Handlers(Node(), MemberConfig(), Methods()), Faulty())
+    log: list[str] = []
+    world = real_world("front-test", write_log=log.append)
+    serve = ClientServer(world, Services(), handler).serve if shared else only_http(world, handler)
+    listener = await world.net.listen("127.0.0.1", 0)
+    with pytest.raises(ExceptionGroup) as stopped:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ConnectionLimiter(world, "client", 10).fill, listener, serve)
+            for path in ("fault", "fault", "bad"):
+                async with _client(listener.address) as client:
+                    await client.transport.send_all(f"GET /{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+                    with trio.fail_after(90), contextlib.suppress(OSError):
+                        assert await client.transport.receive(10) == b""
+    listener.close()
+    assert stopped.value.subgroup(Corruption) is not None
+    assert sum("unhandled exception in a request handler" in line for line in log) == 2
+
+
+async def test_disk_error_in_a_handler_is_not_mistaken_for_a_disconnect() -> None:
+    def read(call: UnaryCall) -> None:
+        if call.message == b"damaged":
+            raise OSError("input/output error")
+        call.reply(call.message)
+
+    with pytest.raises(ExceptionGroup) as stopped:
+        async with serving(Services({PUT: read})) as (_, address), _client(address) as client:
+            assert await client.finish(await client.begin(PUT)) == ("0", [b"hello"])
+            await client.begin(PUT, message=b"damaged")
+            with trio.fail_after(90):
+                while await client.pump():
+                    pass
+    assert stopped.value.subgroup(OSError) is not None
+
+
+async def test_client_that_sends_nothing_is_disconnected() -> None:
+    limits = ServerLimits(first_bytes_seconds=0.05)
+    async with serving(Services(), limits=limits) as (_, address), _client(address) as client:
+        with trio.fail_after(90):
+            assert await client.transport.receive(10) == b""
+
+
+async def test_client_that_connects_during_startup_gets_the_server_preface() -> None:
+    for _ in range(20):
+        async with serving(Services()) as (_, address):
+            host, port = address.split(":")
+            with socket.create_connection((host, int(port))) as quick, trio.fail_after(90):
+                quick.sendall(PREFACE + settings_frame(()))
+                await trio.lowlevel.wait_readable(quick)
+                assert quick.recv(4096)
+
+
+@pytest.mark.parametrize("size", [3, 20, len(PREFACE), len(PREFACE) + 5])
+async def test_client_that_stalls_in_the_preface_is_disconnected(size: int) -> None:
+    limits = ServerLimits(first_bytes_seconds=0.05)
+    async with serving(Services(), limits=limits) as (_, address), _client(address) as client:
+        await client.transport.send_all((PREFACE + settings_frame(()))[:size])
+        with trio.fail_after(90):
+            while await client.transport.receive(4096):
+                pass
+
+
+async def _raw_request(transport: Connection) -> None:
+    fields = [(":method", "POST"), (":scheme", "http"), (":path", PUT), ("content-type", "application/grpc")]
+    request = frame(HEADERS, 4, 1, Encoder().encode(fields)) + frame(DATA, 1, 1, frame_message(b"x"))
+    await transport.send_all(PREFACE + settings_frame(()) + request)
+
+
+async def _raw_frames(transport: Connection) -> list[Frame]:
+    """Return all frames until the server closes, without acknowledging pings."""
+    data = b""
+    with trio.fail_after(90), contextlib.suppress(OSError):
+        while more := await transport.receive(65536):
+            data += more
+    return split_frames(data)
+
+
+async def test_drain_lets_accepted_calls_finish_and_then_closes() -> None:
+    kept: list[UnaryCall] = []
+    async with serving(Services({PUT: kept.append})) as (front, address), _client(address) as client:
+        await _raw_request(client.transport)
+        with trio.fail_after(90):
+            while not kept:
+                await trio.lowlevel.checkpoint()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(front.drain, 90.0)
+            await trio.testing.wait_all_tasks_blocked()
+            kept[0].reply(b"done")
+            front.flusher.flush()
+            frames = await _raw_frames(client.transport)
+            client.transport.close()
+        goaways = [int.from_bytes(f.payload[:4], "big") for f in frames if f.kind == GOAWAY]
+        assert goaways == [2**31 - 1, 1]
+        assert [f.payload for f in frames if f.kind == DATA] == [frame_message(b"done")]
+        assert front.open_connections == 0
+
+
+@pytest.mark.parametrize("seconds", [0.0, 0.2])
+async def test_drain_timeout_closes_and_reports_the_last_accepted_stream(seconds: float) -> None:
+    async with serving(Services({PUT: lambda call: None})) as (front, address), _client(address) as client:
+        await _raw_request(client.transport)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(front.drain, seconds)
+            frames = await _raw_frames(client.transport)
+        goaways = [int.from_bytes(f.payload[:4], "big") for f in frames if f.kind == GOAWAY]
+        assert goaways == [2**31 - 1, 1]
+
+
+async def test_stream_sender_blocks_on_a_slow_client() -> None:
+    sent: list[int] = []
+
+    async def stream(call: StreamCall) -> None:
+        for number in range(100):
+            await call.send(bytes(30_000))
+            sent.append(number)
+
+    limits = ServerLimits(stream_queue_bytes=100_000)
+    async with (
+        serving(Services(stream={WATCH: stream}), limits=limits) as (_, address),
+        _client(address) as client,
+    ):
+        client.acknowledge = False
+        stream_id = await client.begin(WATCH)
+        await client.until(lambda: len(client.data.get(stream_id, b"")) == 65535)
+        await trio.testing.wait_all_tasks_blocked()
+        assert len(sent) <= 6
+        client.acknowledge = True
+        client.h2.acknowledge_received_data(65535, stream_id)
+        await client.push()
+        status, messages = await client.finish(stream_id)
+        assert (status, len(messages)) == ("0", 100)
+
+
+async def test_long_stream_continues_without_window_updates() -> None:
+    """With windows this large the client sends nothing, so only completed writes can resume the stream."""
+
+    async def stream(call: StreamCall) -> None:
+        for _ in range(40):
+            await call.send(bytes(300_000))
+
+    async with serving(Services(stream={WATCH: stream})) as (_, address), _client(address) as client:
+        await _ask(client, WATCH, wide=True)
+        received = 0
+        with trio.fail_after(90):
+            while received < 40 * 300_000:
+                received += len(await client.transport.receive(1 << 20))
+
+
+async def test_client_that_stalls_on_a_large_response_is_disconnected() -> None:
+    limits = ServerLimits(stall_seconds=0.05, keepalive_seconds=0.05, keepalive_timeout=90.0)
+    large = Services({PUT: lambda call: call.reply(bytes(9 << 20))})
+    async with serving(large, limits=limits) as (_, address), _client(address) as client:
+        await _ask(client, PUT, wide=False)
+        with trio.fail_after(90), contextlib.suppress(OSError):
+            while await client.transport.receive(1 << 20):
+                pass
+
+
+async def _ask(client: Client, path: str, *, wide: bool) -> None:
+    """Send the preface, with default or maximum windows, and one call."""
+    windows = settings_frame(((4, 2**31 - 1),)) + struct.pack(">HBBBII", 0, 4, 8, 0, 0, 2**30)
+    fields = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", "application/grpc")]
+    block, body = client.h2.encoder.encode(fields), frame_message(b"x")
+    await client.transport.send_all(
+        PREFACE + (windows if wide else settings_frame(()))
+        + struct.pack(">HBBBI", 0, len(block), 1, 4, 1) + block
+        + struct.pack(">HBBBI", 0, len(body), 0, 1, 1) + body
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("reads_later", [True, False])
+async def test_client_that_does_not_read_is_paused_and_then_disconnected(reads_later: bool) -> None:
+    answered = 0
+
+    def big(call: UnaryCall) -> None:
+        nonlocal answered
+        answered += 1
+        call.reply(bytes(1_000_000))
+
+    stall = 60.0 if reads_later else 0.05
+    limits = ServerLimits(pause_bytes=100_000, stall_seconds=stall, http2=Http2Limits())
+    async with serving(Services({PUT: big}), limits=limits) as (front, address), _client(address) as client:
+        huge = settings_frame(((4, 2**31 - 1),)) + struct.pack(">HBBBII", 0, 4, 8, 0, 0, 2**30)
+        encoder = client.h2.encoder
+        await client.transport.send_all(PREFACE + huge)
+        fields = [
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":path", PUT),
+            ("content-type", "application/grpc"),
+        ]
+        body = frame_message(b"x")
+        with contextlib.suppress(*(() if reads_later else (OSError,))):  # it may be disconnected midway
+            for number in range(60):
+                block = encoder.encode(fields)
+                head = struct.pack(">HBBBI", 0, len(block), 1, 4, 2 * number + 1) + block
+                await client.transport.send_all(
+                    head + struct.pack(">HBBBI", 0, len(body), 0, 1, 2 * number + 1) + body
+                )
+                await trio.testing.wait_all_tasks_blocked()
+        assert 0 < answered < 40
+        received = 0
+        with trio.fail_after(90), contextlib.suppress(OSError):
+            if not reads_later:
+                while front.open_connections:
+                    await trio.lowlevel.checkpoint()
+            while received < 60_000_000 and (data := await client.transport.receive(1 << 20)):
+                received += len(data)
+        assert (received >= 60_000_000) is reads_later
+
+
+async def test_calls_and_bytes_are_counted_for_the_metrics() -> None:
+    def handle(call: UnaryCall) -> None:
+        if call.message == b"key":
+            raise KEY_NOT_FOUND.with_traceback(None)
+        call.reply(call.message)
+
+    services = Services({PUT: handle}, {WATCH: echo_stream})
+    async with serving(services) as (front, address), _client(address) as client:
+        for message in (b"key", b"a", b"b"):
+            await client.finish(await client.begin(PUT, message=message))
+        watch = await client.begin(WATCH, end=False)
+        await client.until(lambda: watch in client.data)
+        client.h2.reset_stream(watch, 8)
+        await client.push()
+        await client.finish(await client.begin(PUT))
+        told = {(s.metric, s.labels[:2]): s.value for s in front_samples(front, front.calls_under_way())}
+        for code, method, count in [
+            ("OK", "Put", 3),
+            ("InvalidArgument", "Put", 1),
+            ("Canceled", "Watch", 1),
+        ]:
+            key = ("grpc_server_handled_total", (("grpc_code", code), ("grpc_method", method)))
+            assert told[key] == count
+        assert told["etcd_network_client_grpc_received_bytes_total", ()] > 100
+        assert b'grpc_server_handled_total{grpc_code="Canceled"' in front.world.probe.metrics.render()  # type: ignore[attr-defined]

@@ -1,0 +1,536 @@
+"""Tests of the committer: crash recovery at every step, log truncation and snapshot installation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import ClassVar
+
+import pytest
+import trio
+from google.protobuf.message import Message
+
+from tercet.core.backend_schema import Meta
+from tercet.core.errors import Corruption
+from tercet.core.machine import Command, Machine, encode_command
+from tercet.core.raft.quorum import configuration_of
+from tercet.core.raft.types import Entry, Event, HardState, SnapshotMeta, SnapshotReady
+from tercet.core.wal import Identity
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.real.world import real_world
+from tercet.net.startup.reconcile import match_log
+from tercet.net.storage.committer import Committer, CommitterConfig
+from tercet.net.storage.log_retention import LOADING_SECONDS
+from tercet.net.storage.wal import Recovered, Storage
+from tercet.net.world import World
+from tercet.sim.contract_runner import run_in_world
+from tercet.sim.world.world import SimWorld
+
+ME = Identity(cluster_id=0xC1, member_id=0xA1)
+TERM = 1
+ENTRIES = 48
+LIMITS = CommitterConfig(
+    snapshot_count=8, catchup_entries=3, scrub_records=4, scrub_seconds=0.0, resident_bytes=600
+)
+
+
+def entry(index: int) -> Entry:
+    """Return a deterministic entry: a put, delete, transaction, lease grant or compaction."""
+    kind, request = Command.PUT, rpc.PutRequest(key=b"k%d" % (index % 5), value=b"%d" % index * 40)
+    other: Message | None = None
+    if index % 11 == 0:
+        kind, other = Command.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k0", range_end=b"k3")
+    elif index % 7 == 0:
+        puts = (rpc.PutRequest(key=b"t%d" % number, value=bytes(index)) for number in range(3))
+        kind, other = Command.TXN, rpc.TxnRequest(success=[rpc.RequestOp(request_put=put) for put in puts])
+    elif index % 9 == 0:
+        kind, other = Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=index, TTL=100 + index)
+    elif index % 10 == 0:
+        kind, other = Command.COMPACTION, rpc.CompactionRequest(revision=index - 8)
+    elif index > 9 and index % 4 == 0:
+        request.lease = 9
+    payload = (other if other is not None else request).SerializeToString()
+    return Entry(TERM, index, encode_command(kind, 0xA1, index, payload))
+
+
+def digests() -> list[bytes]:
+    """Return the state machine's digest before the first entry and after each one."""
+    machine = Machine()
+    found = [machine.digest()]
+    for index in range(1, ENTRIES + 1):
+        machine.apply(entry(index))
+        found.append(machine.digest())
+    return found
+
+
+DIGESTS = digests()
+#: (operation type of the first crash, disk operation of a second crash during recovery; 0: none).
+CRASHES = [("disk", 0), ("disk", 6), ("sync", 0), ("sync", 9)]
+
+
+class FakeNode:
+    """A node that applies each entry as soon as it is appended."""
+
+    def __init__(self, machine: Machine, storage: Storage, term: int = TERM) -> None:
+        self.machine = machine
+        self.storage = storage
+        self.events: list[Event] = []
+        self.on_applied: list[Callable[[], None]] = []
+        self.persisted = machine.applied_index
+        self.leadership: SimpleNamespace | None = None
+
+    @property
+    def state(self) -> SimpleNamespace:
+        log = SimpleNamespace(base_index=0, term_at=lambda index: TERM)
+        return SimpleNamespace(
+            persisted_index=self.persisted, applied_index=self.machine.applied_index,
+            configuration=configuration_of((0xA1,)), log=log, leadership=self.leadership,
+        )  # fmt: skip
+
+    def happen(self, event: Event) -> None:
+        self.events.append(event)
+
+    async def append_and_apply(self, index: int) -> None:
+        await self.storage.append(HardState(TERM, 0xA1, index - 1), (entry(index),))
+        self.persisted = index
+        self.machine.apply(entry(index))
+
+
+class Opened:
+    """An open data directory with the log replayed, as after a member's startup."""
+
+    def __init__(self, storage: Storage, keeper: Committer, node: FakeNode, log: tuple[Entry, ...]) -> None:
+        self.storage, self.keeper, self.node, self.log = storage, keeper, node, log
+
+    @classmethod
+    async def open(cls, world: World, limits: CommitterConfig = LIMITS) -> Opened:
+        storage, recovered = await Storage.open(world, "/data", ME, segment_bytes=4096)
+        keeper = Committer(world, "/data", storage, limits)
+        _, entries, _ = await match_log(storage, recovered, keeper.meta)
+        node = FakeNode(keeper.machine, storage)
+        for found in entries:
+            if found.index > node.machine.applied_index:
+                node.machine.apply(found)
+        node.persisted = node.machine.applied_index
+        keeper.attach(node)  # type: ignore[arg-type]  # as much of a state as the keeper reads
+        return cls(storage, keeper, node, entries)
+
+    def close(self) -> None:
+        self.keeper.close()
+        self.storage.close()
+
+
+class Life:
+    """A host that applies entries until its power fails."""
+
+    def __init__(self, seed: int) -> None:
+        self.sim = SimWorld(seed, ("n",))
+        self.acknowledged = 0
+        self.installing = False
+        self.found_index = -1
+        self.found_digest = b""
+
+    async def live(self, world: World) -> None:
+        member = await Opened.open(world)
+        for index in range(member.node.machine.applied_index + 1, ENTRIES + 1):
+            await member.node.append_and_apply(index)
+            self.acknowledged = index
+            if member.node.machine.scrubbing:
+                member.node.machine.scrub(LIMITS.scrub_records)
+            if index % 3 == 0:
+                await member.keeper.commit()
+        member.close()
+
+    async def look(self, world: World) -> None:
+        member = await Opened.open(world)
+        self.found_index = member.node.machine.applied_index
+        self.found_digest = member.node.machine.digest()
+        member.close()
+
+    async def run(self, operation: str, crash_at: int, crash_again_at: int) -> bool:
+        """Crash at the given operations, first while running and then during recovery.
+
+        Return whether the first crash happened.
+        """
+        host = self.sim.host("n")
+        host.arm(operation, crash_at)
+        await self.sim.start("n", self.live).done.wait()
+        crashed = not self.finished
+        self.sim.crash("n")
+        if crash_again_at:
+            host.arm("disk", crash_again_at)
+            await self.sim.start("n", self.look).done.wait()
+            self.sim.crash("n")
+        await self.sim.start("n", self.look).done.wait()
+        return crashed
+
+    @property
+    def finished(self) -> bool:
+        return self.acknowledged == ENTRIES
+
+
+@pytest.mark.parametrize(("operation", "crash_again_at"), CRASHES)
+def test_crash_at_any_step_loses_no_acknowledged_entry(operation: str, crash_again_at: int) -> None:
+    crashes = 0
+    for crash_at in range(1, 1000):
+        life = Life(seed=crash_at)
+        crashed = life.sim.run(life.run, operation, crash_at, crash_again_at)
+        assert life.sim.failures == []
+        assert life.acknowledged <= life.found_index <= life.acknowledged + 1
+        assert life.found_digest == DIGESTS[life.found_index]
+        crashes += crashed
+        if not crashed:
+            break
+    else:
+        raise AssertionError("no run finished without a crash")
+    assert crashes > 40
+
+
+def test_log_is_truncated_behind_backend_index() -> None:
+    async def body(world: World) -> tuple[Meta, list[str]]:
+        life = Life(0)
+        await life.live(world)
+        again = await Opened.open(world)
+        assert again.log[0].index == again.keeper.meta.base_index + 1
+        assert again.node.machine.digest() == DIGESTS[ENTRIES]
+        again.close()
+        return again.keeper.meta, world.disk.list("/data/member/wal")
+
+    meta, segments = run_in_world(body)
+    assert ENTRIES - 12 < meta.index <= ENTRIES
+    assert meta.index - 12 < meta.base_index <= meta.index - LIMITS.catchup_entries
+    assert len(segments) <= 4  # of more than 10; includes the lock file
+
+
+def test_small_snapshot_count_does_not_truncate_on_every_commit() -> None:
+    limits = CommitterConfig(snapshot_count=1, catchup_entries=10)
+
+    async def body(world: World) -> int:
+        member = await Opened.open(world, limits)
+        for index in range(1, ENTRIES + 1):
+            await member.node.append_and_apply(index)
+            await member.keeper.commit()
+        member.close()
+        return sum(type(event) is SnapshotReady for event in member.node.events)
+
+    assert run_in_world(body) == 3  # with entries 20, 30 and 40
+
+
+def test_log_is_retained_until_snapshot_receiver_catches_up() -> None:
+    async def body(world: World) -> list[int]:
+        member = await Opened.open(world)
+        node, bases = member.node, []
+        behind = SimpleNamespace(node_id=0xB2, match_index=0)
+        node.leadership = SimpleNamespace(progress=(behind,))
+        for index in range(1, ENTRIES + 1):
+            await node.append_and_apply(index)
+            await member.keeper.commit()
+            bases.append(member.keeper.meta.base_index)
+            if index == 12:
+                _, view = member.keeper.lend(0xB2)
+            elif index == 25:  # unused: the follower loads the first one
+                member.keeper.lend(0xB2)[1].close()
+            elif index == 30:
+                view.close()
+                await world.clock.sleep(5.0)
+            elif index == 40:
+                behind.match_index = 30
+        member.close()
+        return bases
+
+    bases = run_in_world(body)
+    assert len(set(bases[20:39])) == 1 and bases[20] <= 12
+    assert bases[-1] > 30
+
+
+def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.net.storage.committer.LENT_BYTES", 3000)
+
+    async def body(world: World) -> list[int]:
+        member = await Opened.open(world)
+        node, bases = member.node, []
+        node.leadership = SimpleNamespace(progress=(SimpleNamespace(node_id=0xB2, match_index=0),))
+        for index in range(1, ENTRIES + 1):
+            await node.append_and_apply(index)
+            await member.keeper.commit()
+            bases.append(member.keeper.meta.base_index)
+            if index == 12:
+                member.keeper.lend(0xB2)
+        member.close()
+        return bases
+
+    bases = run_in_world(body)
+    kept = [index - base for index, base in enumerate(bases, 1)]
+    given_up = next(index for index, base in enumerate(bases) if base > 12)
+    assert max(kept[:given_up]) > 20 > 8 >= max(kept[given_up:])
+
+
+def test_retention_expires_if_follower_never_catches_up() -> None:
+    async def body(world: World) -> int:
+        member = await Opened.open(world)
+        behind = SimpleNamespace(node_id=0xB2, match_index=0)
+        member.node.leadership = SimpleNamespace(progress=(behind,))
+        for index in range(1, ENTRIES + 1):
+            await member.node.append_and_apply(index)
+            await member.keeper.commit()
+            if index == 12:
+                member.keeper.lend(0xB2)[1].close()
+                await world.clock.sleep(LOADING_SECONDS + 1.0)
+        member.close()
+        return member.keeper.meta.base_index
+
+    assert run_in_world(body) > 30
+
+
+def test_raft_learns_log_base_only_after_it_is_durable() -> None:
+    async def body(world: World) -> None:
+        member = await Opened.open(world)
+        for index in range(1, 21):
+            await member.node.append_and_apply(index)
+            await member.keeper.commit()
+            for event in member.node.events:
+                assert isinstance(event, SnapshotReady)
+                assert event.release <= member.keeper.meta.base_index
+                assert event.meta.index <= member.keeper.meta.index
+        releases = [event.release for event in member.node.events if isinstance(event, SnapshotReady)]
+        assert releases == sorted(releases) and len(releases) >= 2
+        member.close()
+
+    run_in_world(body)
+
+
+def test_entry_is_not_committed_to_backend_before_local_wal() -> None:
+    async def body(world: World) -> None:
+        member = await Opened.open(world)
+        await member.node.append_and_apply(1)
+        member.node.machine.apply(entry(2))  # committed by a quorum of other members
+        await member.keeper.commit()
+        assert member.keeper.meta.index == 0
+        member.node.persisted = 2
+        await member.keeper.commit()
+        assert member.keeper.meta.index == 2
+        member.close()
+
+    run_in_world(body)
+
+
+def test_evicted_values_are_read_back_and_old_chunks_deleted() -> None:
+    async def body(world: World) -> None:
+        member = await Opened.open(world, CommitterConfig(resident_bytes=2000))
+        machine = member.node.machine
+        for number in range(1, 400):
+            request = rpc.PutRequest(key=b"key%d" % (number % 20), value=b"%d" % number * 100)
+            machine.apply(
+                Entry(TERM, number, encode_command(Command.PUT, 1, number, request.SerializeToString()))
+            )
+            member.node.persisted = number
+            if number % 50 == 0:
+                await member.keeper.commit()
+        await member.keeper.commit()
+        gone = [record for record in machine.store.records() if record.data is None]
+        assert len(gone) > 380
+        for record in gone:
+            message = machine.store.data_of(record, keep=False)
+            assert b"%d" % (record.mod_revision - 1) * 100 in message
+        size = member.keeper.backend.size_in_use()
+        store = machine.store
+        store.compact(store.revision)
+        machine.scrubbing = True
+        await member.keeper.defragment()
+        assert member.keeper.backend.size_in_use() < size / 4
+        assert sum(1 for _ in store.records()) == 20
+        assert all(b"0" * 0 in store.data_of(record) for record in store.records())
+        digest = machine.digest()
+        member.node.storage.close()
+        again = Committer(world, "/data", member.storage, LIMITS)
+        assert again.machine.digest() == digest
+
+    run_in_world(body)
+
+
+class Receiver(Life):
+    """A member that installs a snapshot partway through."""
+
+    async def live(self, world: World) -> None:
+        giver = Giver()
+        member = await Opened.open(world)
+        node = member.node
+        for index in range(node.machine.applied_index + 1, 11):
+            await node.append_and_apply(index)
+            self.acknowledged = index
+            if index == 6:
+                await member.keeper.commit()
+        self.installing = True
+        staging = await member.keeper.receive()
+        await staging.commit(giver.rows)
+        node.machine = await member.keeper.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
+        node.persisted = node.machine.applied_index
+        self.acknowledged = node.machine.applied_index
+        for index in range(node.machine.applied_index + 1, ENTRIES + 1):
+            await node.append_and_apply(index)
+            self.acknowledged = index
+            await member.keeper.commit()
+        member.close()
+
+
+class Giver:
+    """The snapshot rows of a state after most entries, computed once."""
+
+    rows: ClassVar[list[tuple[str, bytes, bytes | None]]] = []
+
+    @classmethod
+    def prepare(cls) -> None:
+        async def body(world: World) -> None:
+            member = await Opened.open(world)
+            for index in range(1, ENTRIES - 7):
+                await member.node.append_and_apply(index)
+            await member.keeper.commit()
+            meta, view = member.keeper.view()
+            assert meta.index == ENTRIES - 8
+            cls.rows = [(name, key, value) for name in view.buckets() for key, value in view.scan(name)]
+            view.close()
+            member.close()
+
+        run_in_world(body)
+
+
+@pytest.mark.parametrize(("operation", "crash_again_at"), CRASHES)
+def test_snapshot_install_is_atomic_across_crashes(operation: str, crash_again_at: int) -> None:
+    Giver.prepare()
+    seen: dict[int, None] = {}
+    for crash_at in range(1, 1000):
+        life = Receiver(seed=crash_at)
+        crashed = life.sim.run(life.run, operation, crash_at, crash_again_at)
+        assert life.sim.failures == []
+        assert life.found_digest == DIGESTS[life.found_index]
+        installed = life.acknowledged == 10 and life.found_index == ENTRIES - 8
+        assert installed or life.acknowledged <= life.found_index <= life.acknowledged + 1
+        seen[life.found_index] = None
+        if not crashed:
+            break
+    assert 10 in seen and ENTRIES - 8 in seen and ENTRIES in seen
+
+
+async def refused(world: World, recovered: Recovered, meta: Meta) -> str:
+    storage, _ = await Storage.open(world, "/data", ME, segment_bytes=4096)
+    with pytest.raises(Corruption) as raised:
+        await match_log(storage, recovered, meta)
+    storage.close()
+    return str(raised.value)
+
+
+def test_discarded_snapshot_is_deleted_unless_name_is_reused() -> None:
+    async def body(world: World) -> None:
+        member = await Opened.open(world)
+        keeper, path = member.keeper, "/data/member/backend.new"
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keeper.run)
+            keeper.discard(await keeper.receive())
+            second = await keeper.receive()
+            await world.clock.sleep(1)
+            assert world.disk.exists(path)
+            keeper.discard(second)
+            await world.clock.sleep(1)
+            assert not world.disk.exists(path)
+            nursery.cancel_scope.cancel()
+
+    run_in_world(body)
+
+
+def test_log_inconsistent_with_backend_raises_corruption() -> None:
+    configuration = SnapshotMeta(20, TERM, (0xA1,))
+    meta = Meta(20, TERM, 5, -1, configuration, 10, TERM)
+    all_let_go = Meta(10, TERM, 5, -1, configuration, 10, TERM)
+    late = tuple(map(entry, range(15, 25)))
+    short = tuple(map(entry, range(5, 18)))
+
+    async def body(world: World) -> list[str]:
+        empty = Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
+        return [
+            await refused(world, Recovered(HardState(), late, False, 0), meta),
+            await refused(world, Recovered(HardState(), short, False, 0), meta),
+            await refused(world, Recovered(HardState(), (), False, 0), meta),
+            await refused(world, Recovered(HardState(), late, False, 0), empty),
+            await refused(world, Recovered(HardState(), (), False, 0, (25, TERM)), meta),
+            await refused(world, Recovered(HardState(), (), False, 0, next_index=14), all_let_go),
+        ]
+
+    gap, end, nothing, missing, void, forgotten = run_in_world(body)
+    assert "begins with entry 15" in gap and "start after entry 10" in gap
+    assert "ends with entry 17, but entry 20 was applied" in end
+    assert "the log is empty" in nothing
+    assert "start after entry 0" in missing
+    assert "starts after entry 25" in void and "up to entry 20" in void
+    assert "it reached entry 13" in forgotten and "WAL segments are missing" in forgotten
+
+
+async def test_missing_segment_with_unapplied_entries_raises_corruption(tmp_path: Path) -> None:
+    """The remaining segments hold no entries, and the backend predates the lost segment."""
+    world = real_world("test", seed=1, log_level="error", environment={})
+    folder = str(tmp_path / "data")
+    storage, _ = await Storage.open(world, folder, ME, segment_bytes=4096)
+    await storage.append(HardState(TERM, 0xA1, 0), tuple(entry(index) for index in range(1, 4)))
+    logs = folder + "/member/wal"
+    while len(names := [name for name in world.disk.list(logs) if name.endswith(".wal")]) < 2:
+        await storage.append(HardState(TERM, 0xA1, 0), ())
+    storage.close()
+    world.disk.remove(f"{logs}/{min(names)}")
+    storage, recovered = await Storage.open(world, folder, ME, segment_bytes=4096)
+    assert recovered.entries == () and recovered.hard_state.current_term == TERM
+    with pytest.raises(Corruption, match="it reached entry 3"):
+        await match_log(storage, recovered, Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ())))
+    storage.close()
+
+
+def test_defragment_waits_for_reader_of_compacted_revisions() -> None:
+    async def main(world: World) -> None:
+        opened = await Opened.open(world, CommitterConfig())
+        for index in range(1, 9):
+            await opened.node.append_and_apply(index)
+        store = opened.node.machine.store
+        store.pin(begin := store.compacted)
+        store.compact(store.revision)
+        opened.node.machine.scrubbing = True
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(opened.keeper.defragment)
+            await world.clock.sleep(1.0)
+            assert opened.node.machine.scrubbing
+            store.unpin(begin)
+        assert not opened.node.machine.scrubbing
+        opened.close()
+
+    run_in_world(main)
+
+
+def test_deleted_key_stays_deleted_after_tombstone_chunk_is_dropped() -> None:
+    """Compaction drops the chunk with the tombstone but keeps the chunk with the put."""
+    requests: list[tuple[Command, Message]] = [
+        *((Command.PUT, rpc.PutRequest(key=b"k%d" % number, value=b"v")) for number in range(6)),
+        (Command.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k0")),
+        (Command.PUT, rpc.PutRequest(key=b"other", value=b"v")),
+        (Command.COMPACTION, rpc.CompactionRequest(revision=9)),
+    ]
+
+    async def main(world: World) -> None:
+        opened = await Opened.open(world)
+        node, keeper = opened.node, opened.keeper
+        for index, (command, request) in enumerate(requests, 1):
+            data = encode_command(command, 0xA1, index, request.SerializeToString())
+            await opened.storage.append(HardState(TERM, 0xA1, index - 1), (Entry(TERM, index, data),))
+            node.persisted = index
+            node.machine.apply(Entry(TERM, index, data))
+            if index >= 6:
+                await keeper.commit()
+        while node.machine.scrubbing:
+            node.machine.scrub(100)
+        await keeper.commit()
+        await keeper.commit()
+        kept = node.machine.digest()
+        opened.close()
+        again = await Opened.open(world)
+        assert again.node.machine.store.latest(b"k0") is None
+        assert again.node.machine.digest() == kept
+        again.close()
+
+    run_in_world(main)

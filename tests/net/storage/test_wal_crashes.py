@@ -1,0 +1,284 @@
+"""Inject a power failure at every disk operation of the WAL, and again during its recovery."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import count
+
+import pytest
+
+from tercet.core.raft.types import Entry, HardState
+from tercet.core.wal import Identity
+from tercet.net.storage.wal import Recovered, Storage
+from tercet.net.world import World
+from tercet.sim.world.world import SimWorld
+
+ME = Identity(cluster_id=0xC1, member_id=0xA1)
+SEGMENT = 4096
+#: Entry sizes, one per append: multi-sector records, rotations, and one larger than a segment.
+SIZES = (10, 900, 0, 2500, 300, 1700, 6000, 20, 512, 480)
+
+Log = tuple[Entry, ...]
+
+
+def batch(number: int) -> tuple[HardState, Log]:
+    """Return the ``number``-th append. Every third one overwrites the previous entry."""
+    index = number - number // 3
+    return HardState(number, 0xA1, index - 1), (Entry(number, index, bytes([number]) * SIZES[number - 1]),)
+
+
+def after(appended: int) -> Log:
+    """Return the expected log after ``appended`` appends."""
+    entries: Log = ()
+    for number in range(1, appended + 1):
+        _, new = batch(number)
+        entries = (*entries[: new[0].index - 1], *new)
+    return entries
+
+
+class Life:
+    """A host that appends to its WAL until the power fails."""
+
+    def __init__(self, seed: int) -> None:
+        self.sim = SimWorld(seed, ("n",))
+        self.acknowledged = 0
+        self.recovered: Recovered | None = None
+
+    async def append_all(self, world: World) -> None:
+        storage, _ = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
+        for number in range(1, len(SIZES) + 1):
+            await storage.append(*batch(number))
+            self.acknowledged = number
+        storage.close()
+
+    async def open_only(self, world: World) -> None:
+        storage, self.recovered = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
+        storage.close()
+
+    async def run(self, operation: str, crash_at: int, crash_again_at: int) -> bool:
+        """Crash at the given operations, first while appending and then during recovery.
+
+        ``disk`` crashes before an operation, and ``sync`` at the end of a sync. Return whether the first
+        crash happened.
+        """
+        host = self.sim.host("n")
+        host.arm(operation, crash_at)
+        await self.sim.start("n", self.append_all).done.wait()
+        crashed = self.acknowledged < len(SIZES)
+        self.sim.crash("n", "lose")  # a clean run must not lose anything either
+        if crash_again_at:
+            host.arm("disk", crash_again_at)
+            await self.sim.start("n", self.open_only).done.wait()
+            self.sim.crash("n")
+        await self.sim.start("n", self.open_only).done.wait()
+        first = self.recovered
+        await self.sim.start("n", self.open_only).done.wait()
+        assert first is not None and self.recovered is not None
+        assert (first.hard_state, first.entries) == (self.recovered.hard_state, self.recovered.entries)
+        assert self.recovered.torn_bytes == 0  # truncated by the first recovery
+        self.recovered = first
+        return crashed
+
+
+@pytest.mark.parametrize("operation", ["disk", "sync"])
+@pytest.mark.parametrize("crash_again_at", range(9))
+def test_power_loss_at_any_step_loses_no_acknowledged_record(operation: str, crash_again_at: int) -> None:
+    crashes = 0
+    for crash_at in range(1, 400):
+        life = Life(seed=1000 * crash_again_at + crash_at)
+        crashed = life.sim.run(life.run, operation, crash_at, crash_again_at)
+        assert life.sim.failures == []
+        assert life.recovered is not None
+        appended = life.acknowledged
+        allowed = [after(appended), after(min(appended + 1, len(SIZES)))]
+        assert life.recovered.entries in allowed
+        if life.recovered.entries:
+            number = life.recovered.entries[-1].term
+            assert life.recovered.hard_state == batch(number)[0]
+        crashes += crashed
+        if not crashed:
+            break
+    else:
+        raise AssertionError("no run finished without a crash")
+    assert crashes > {"disk": 40, "sync": 10}[operation]
+
+
+def test_injected_power_losses_produce_torn_records() -> None:
+    """Guard against the tests above passing vacuously."""
+    torn = 0
+    for seed in range(120):
+        life = Life(seed)
+        life.sim.run(life.run, "sync", 1 + seed % 12, 0)
+        assert life.recovered is not None
+        assert life.recovered.entries in (after(life.acknowledged), after(life.acknowledged + 1))
+        torn += life.recovered.torn_bytes > 0
+    assert torn >= 10
+
+
+def test_unsynced_record_of_killed_process_is_durable_after_recovery() -> None:
+    """A member that acts on a recovered record must find it again after a power cut (etcd 14143)."""
+    life = Life(seed=5)
+
+    async def run() -> tuple[Recovered | None, Recovered | None]:
+        sim = life.sim
+        sim.host("n").disk.slow_factor = 1000  # the first fsync is still running at the kill
+        sim.start("n", life.append_all)
+        await sim.sleep(0.001)
+        while not any(name.endswith(".wal") for name in sim.host("n").disk.files):
+            await sim.sleep(0.01)
+        while not any(file.dirty for file in sim.host("n").disk.files.values()):
+            await sim.sleep(0.01)
+        sim.kill("n")
+        sim.host("n").disk.slow_factor = 1
+        await sim.start("n", life.open_only).done.wait()
+        seen = life.recovered
+        sim.crash("n", "lose")
+        await sim.start("n", life.open_only).done.wait()
+        return seen, life.recovered
+
+    seen, found = life.sim.run(run)
+    assert life.acknowledged == 0
+    assert seen is not None and found is not None
+    assert seen.entries == after(1)
+    assert found.entries == seen.entries
+
+
+def test_record_with_failed_fsync_is_durable_after_recovery() -> None:
+    """After a failed fsync, the kernel may mark pages clean and still serve them to the next process."""
+    shown = 0
+    for seed in range(60):
+        life = Life(seed)
+
+        async def run(life: Life = life) -> tuple[Recovered | None, Recovered | None]:
+            sim, disk = life.sim, life.sim.host("n").disk
+            await sim.start("n", life.open_only).done.wait()
+            disk.error_rate = 0.1
+            await sim.start("n", life.append_all).done.wait()
+            disk.error_rate = 0.0
+            await sim.start("n", life.open_only).done.wait()
+            seen = life.recovered
+            sim.crash("n", "lose")
+            await sim.start("n", life.open_only).done.wait()
+            return seen, life.recovered
+
+        seen, found = life.sim.run(run)
+        assert seen is not None and found is not None
+        assert found.entries == seen.entries
+        assert seen.entries in (after(life.acknowledged), after(min(life.acknowledged + 1, len(SIZES))))
+        shown += seen.entries != after(life.acknowledged)
+    assert shown
+
+
+def test_transient_read_error_does_not_corrupt_log() -> None:
+    """Recovery rewrites the bytes it verified, not the result of a second read."""
+    refused = 0
+    for wrong in range(1, 8):
+        life = Life(seed=wrong)
+
+        async def run(life: Life = life, wrong: int = wrong) -> None:
+            sim, disk = life.sim, life.sim.host("n").disk
+            await sim.start("n", life.append_all).done.wait()
+            reads, misread = count(1), disk.misread
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(disk, "misreads", 1 << 20)
+                patch.setattr(disk, "misread", lambda data: misread(data) if next(reads) == wrong else data)
+                await sim.start("n", life.open_only).done.wait()
+            life.recovered = None
+            await sim.start("n", life.open_only).done.wait()
+
+        life.sim.run(run)
+        assert life.recovered is not None, life.sim.failures
+        assert life.recovered.entries == after(len(SIZES))
+        refused += bool(life.sim.failures)
+    assert refused
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_failed_truncation_of_torn_record_is_repeated_on_next_start(seed: int) -> None:
+    """Otherwise the next start reads zeros that are not on disk and writes a shorter record there."""
+    sim, found = SimWorld(seed, ("n",)), list[Recovered]()
+    long, short = (Entry(1, 1, b"l" * 300_000),), (Entry(1, 1, b"s" * 20_000),)
+
+    async def append(world: World, log: Log = ()) -> None:
+        storage, recovered = await Storage.open(world, "/data", ME, segment_bytes=1 << 20)
+        found.append(recovered)
+        if log:
+            await storage.append(HardState(1, 0xA1, 0), log)
+        storage.close()
+
+    disk = sim.host("n").disk
+
+    def fail_once() -> None:
+        disk.on_sync, disk.error_rate = None, 1.0
+        sim.engine.after(1, partial(setattr, disk, "error_rate"), 0.0)
+
+    async def run() -> None:
+        await sim.start("n", append).done.wait()
+        disk.torn = True
+        sim.host("n").arm("sync", 2)  # the first sync belongs to recovery
+        await sim.start("n", partial(append, log=long)).done.wait()
+        disk.on_sync = fail_once
+        await sim.start("n", append).done.wait()
+        await sim.start("n", partial(append, log=short)).done.wait()
+        sim.crash("n", "lose")
+        await sim.start("n", append).done.wait()
+
+    sim.run(run)
+    assert len(sim.failures) == 1
+    assert found[-1].entries == short
+
+
+def test_unsynced_segment_rename_is_durable_after_recovery() -> None:
+    """The next process appends to that segment and acknowledges, and then the power fails."""
+    life = Life(seed=5)
+    sim, host = life.sim, life.sim.host("n")
+
+    async def append_one(world: World) -> None:
+        storage, _ = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
+        await storage.append(*batch(life.acknowledged + 1))
+        storage.close()
+
+    def kill(*_: object) -> None:
+        sim.kill("n")
+
+    async def run() -> None:
+        host.on_crash_point = kill  # instead of a power cut
+        host.arm("wal.rotate.renamed", 2)
+        for program in (life.append_all, append_one):
+            await sim.start("n", program).done.wait()
+        sim.crash("n", "lose")
+        await sim.start("n", life.open_only).done.wait()
+
+    sim.run(run)
+    assert 0 < life.acknowledged < len(SIZES)
+    assert life.recovered is not None
+    assert life.recovered.entries == after(life.acknowledged + 1)
+
+
+def test_vote_survives_release_of_old_segments() -> None:
+    """The process dies after creating an empty segment, and the next start releases the old ones."""
+    life = Life(seed=5)
+    sim, host = life.sim, life.sim.host("n")
+
+    async def let_go(world: World) -> None:
+        storage, found = await Storage.open(world, "/data", ME, segment_bytes=SEGMENT)
+        life.recovered = found
+        await storage.release(found.entries[-1].index)
+        storage.close()
+
+    def kill(*_: object) -> None:
+        sim.kill("n")
+
+    async def run() -> Recovered | None:
+        host.on_crash_point = kill
+        host.arm("wal.rotate.renamed", 2)
+        await sim.start("n", life.append_all).done.wait()
+        await sim.start("n", let_go).done.wait()
+        before = life.recovered
+        await sim.start("n", life.open_only).done.wait()
+        return before
+
+    before = sim.run(run)
+    assert before is not None and life.recovered is not None
+    assert before.hard_state == batch(life.acknowledged)[0]
+    assert life.recovered.hard_state == before.hard_state

@@ -1,0 +1,98 @@
+"""Tests of the flight recorder: complete when the member is quiet, and bounded under load."""
+
+from __future__ import annotations
+
+import pytest
+
+from tercet.core.machine import Command, encode_command
+from tercet.core.raft import NO_EFFECTS, RaftState
+from tercet.core.raft.types import Effects, Entry, Event, Propose, Receive, SoftState, Tick
+from tercet.core.trace import Replay, Start, Step, Trace, read_trace
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.real.world import real_world
+from tercet.net.telemetry import flight_recorder as recording
+from tercet.net.telemetry.flight_recorder import FlightRecorder, is_beat
+
+from ...core.traced_cluster import small_history
+
+Row = tuple[Event | None, Effects, RaftState]
+
+
+@pytest.fixture(scope="module")
+def lives() -> dict[int, list[Row]]:
+    """Return the core steps of 3 members: an election, writes, a partition, a crash and a restart."""
+    trace: Trace = read_trace(bytes(small_history().data))
+    replay, found = Replay(), dict[int, list[Row]]()
+    for position, record in enumerate(trace.records):
+        replay.apply(position, record)
+        if isinstance(record, Start):
+            found.setdefault(record.node, []).append((None, Effects(), replay.states[record.node]))
+        elif isinstance(record, Step):
+            found[record.node].append((record.event, record.effects, replay.states[record.node]))
+    return found
+
+
+def record(rows: list[Row]) -> FlightRecorder:
+    made = FlightRecorder(real_world("recorded"))
+    step = made.world.probe.step
+    assert step is not None
+    for row in rows:
+        step(*row)
+    return made
+
+
+def test_quiet_member_records_initial_state_and_every_change(lives: dict[int, list[Row]]) -> None:
+    for rows in lives.values():
+        steps = record(rows).steps()
+        assert steps[0].sequence == 0
+        assert steps[0].effects.soft_state is not None
+        changes = [effects.soft_state for event, effects, _ in rows if event and effects.soft_state]
+        assert [one.effects.soft_state for one in steps if one.sequence and one.effects.soft_state] == changes
+        written = [entry.index for event, effects, _ in rows if event for entry in effects.entries]
+        assert [entry.index for one in steps if one.sequence for entry in one.effects.entries] == written
+
+
+def test_recording_under_load_is_bounded_and_keeps_role_changes(
+    lives: dict[int, list[Row]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recording, "STEPS_MAX", 50)
+    state = max(lives.values(), key=len)[-1][2]
+    busy: Row = (Propose((b"x",)), Effects(entries=(Entry(1, 1, b"x"),)), state)
+    milestone: Row = (Tick(), Effects(soft_state=SoftState(0, 7, 99)), state)  # type: ignore[arg-type]
+    kept = record([busy] * 10_000 + [milestone] + [busy] * 10_000)
+    steps = kept.steps()
+    assert len(steps) <= 50
+    assert 99 in {one.effects.soft_state.current_term for one in steps if one.effects.soft_state}
+
+
+def test_state_summary_is_recorded_after_gap(lives: dict[int, list[Row]]) -> None:
+    state = max(lives.values(), key=len)[-1][2]
+    busy: Row = (Propose((b"x",)), Effects(entries=(Entry(1, 1, b"x"),)), state)
+    tick: Row = (Tick(), NO_EFFECTS, state)
+    last = record([busy] * 1000 + [tick] * recording.PERIOD_TICKS).steps()[-1]
+    assert last.sequence == 0
+    assert last.effects.hard_state is not None
+    assert last.effects.hard_state.commit_index == state.commit_index > 0
+
+
+def test_large_values_are_truncated_and_keep_their_key(lives: dict[int, list[Row]]) -> None:
+    put = rpc.PutRequest(key=b"large", value=b"v" * 1_000_000).SerializeToString()
+    state = max(lives.values(), key=len)[-1][2]
+    data = encode_command(Command.PUT, 1, 1, put)
+    step = record([(Propose((data,)), Effects(entries=(Entry(1, 9, data),)), state)]).steps()[-1]
+    assert isinstance(step.event, Propose)
+    for short in (step.event.entries[0], step.effects.entries[0].data):
+        assert len(short) < 200
+        assert b"large" in short
+
+
+def test_sender_and_receiver_record_identical_messages(lives: dict[int, list[Row]]) -> None:
+    steps = [step for rows in lives.values() for step in record(rows).steps()]
+    sent = [one for step in steps for one in (*step.effects.send, *step.effects.send_after_persist)]
+    heard = [
+        step.event.message
+        for step in steps
+        # only the last few are kept
+        if isinstance(step.event, Receive) and not is_beat(step.event, step.effects)
+    ]
+    assert heard and [message for message in heard if message not in sent] == []

@@ -1,0 +1,48 @@
+"""Coverage marks: every failpoint is listed and can be a crash point, and runs count the marks they hit."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+
+import tercet
+from tercet.net.failpoint_names import POINTS
+from tercet.sim.checkers.coverage_marks import LANDMARKS
+from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule, kinds_named
+
+from .. import load
+
+
+def test_failpoint_list_matches_the_code() -> None:
+    found = set()
+    for path in (Path(tercet.__file__).parent / "net").rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "point":
+                found |= {leaf.value for leaf in ast.walk(node.args[0]) if isinstance(leaf, ast.Constant)}
+    assert found == set(POINTS)
+
+
+def test_crash_fires_at_named_failpoint() -> None:
+    kind = "crash-at-point:wal.rotate.renamed"
+    schedule = (Fault(500, kind, 5000, ("n2",), 1),)
+    result, _ = load.run(7, schedule=schedule, sizes={"wal_segment_bytes": 4096, "snapshot_count": 20})
+    assert result.problems == []
+    assert result.faults_fired == {kind: 1}
+    assert kind in describe_schedule(schedule)[0]
+    assert kinds_named(kind) == (kind,) and KINDS[kind] == KINDS["crash-at-point"]
+    with pytest.raises(ValueError, match="unknown fault 'crash-at-point:lunch'"):
+        kinds_named("crash-at-point:lunch")
+
+
+def test_run_counts_coverage_marks() -> None:
+    schedule = (Fault(1000, "isolate-leader", 3000, ("leader",)),)
+    sizes = {"snapshot_count": 20, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}
+    runs = (load.run(seed, schedule=schedule, sizes=sizes)[0].points for seed in range(4, 12))
+    points = next(found for found in runs if "snapshot installed" in found)  # true for most seeds
+    assert set(points) <= set(LANDMARKS)
+    assert points["leader elected"] >= 2 and points["leader deposed"] == 1
+    assert points["snapshot needed"] and points["keeper.install.done"]
+    assert "wal.append.after" in points and "entry PUT" in points
+    assert "learner" not in points

@@ -1,0 +1,210 @@
+"""The durability checker detects drivers that acknowledge state before it is durable."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from tercet.core.backend_schema import META_BUCKET, META_KEY, decode_meta
+from tercet.core.machine import Machine
+from tercet.core.raft.types import Entry, HardState, Persisted
+from tercet.core.wal import reader
+from tercet.jepsen_like.mutations import resolve_mutation
+from tercet.net.node.core_loop import CoreLoop
+from tercet.net.node.persist import Persister, WalBatch
+from tercet.net.storage.committer import Committer
+from tercet.net.storage.wal import Storage
+from tercet.net.world import Backend, World
+from tercet.sim.checkers import durability
+from tercet.sim.checkers.durable_state import DurableMember
+from tercet.sim.cluster import Cluster
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.world.disk import SimDisk
+from tercet.sim.world.disk_port import DiskPort
+from tercet.sim.world.world import SimWorld
+
+from .. import load
+
+
+def _without_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def append(self: Storage, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
+        self._begin()
+        file, offset, data, position = self._encode(hard_state, entries)
+        if position.offset > self._zeroed_to:
+            await self._rotate(position.offset - offset)
+            file, offset, data, position = self._encode(hard_state or self._hard_state, entries)
+        file.write_at(offset, data)
+        self._end(position, hard_state, entries, self._world.clock.monotonic(), offset)
+
+    monkeypatch.setattr(Storage, "append", append)
+
+
+def _persisted_before_fsync_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fsync is in flight and will succeed, but the core must not rely on that."""
+
+    async def append(self: Storage, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
+        if entries and self in loops:
+            loops[self].happen(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
+        await right(self, hard_state, entries)
+
+    def init(self: CoreLoop, world: World, **parts: Any) -> None:
+        loops[parts["storage"]] = self
+        right_init(self, world, **parts)
+
+    loops: dict[Storage, CoreLoop] = {}
+    right, right_init = Storage.append, CoreLoop.__init__
+    monkeypatch.setattr(Storage, "append", append)
+    monkeypatch.setattr(CoreLoop, "__init__", init)
+
+
+def _nothing_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Persister, "after", lambda self, messages: False)
+
+
+def _a_segment_without_its_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    commit = SimDisk.commit_folder
+
+    def later(self: SimDisk, folder: str) -> None:
+        if posixpath.basename(folder) != "wal":
+            commit(self, folder)
+
+    monkeypatch.setattr(SimDisk, "commit_folder", later)
+
+
+def _hard_states_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    owe = Persister.owe
+    monkeypatch.setattr(Persister, "owe", lambda self, state, entries, term: owe(self, None, entries, term))
+
+
+def _the_log_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def commit(self: Committer, node: Any) -> None:
+        await self._storage.release(node.machine.applied_index)
+        await right(self, node)
+
+    right = Committer._commit
+    monkeypatch.setattr(Committer, "_commit", commit)
+
+
+def _the_log_is_void_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reset the log before the snapshot that covers it has replaced the backend."""
+
+    async def install(self: Committer, received: Backend, hard_state: HardState) -> Machine:
+        row = received.get(META_BUCKET, META_KEY)
+        assert row is not None
+        meta = decode_meta(row)
+        await self._storage.restart_at(meta.index, meta.term, hard_state)
+        return await right(self, received, hard_state)
+
+    right = Committer.install
+    monkeypatch.setattr(Committer, "install", install)
+
+
+def _every_torn_record_is_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "_has_blank_sector", lambda *_: False)
+    monkeypatch.setattr(durability, "_FALLS", 0.3)
+
+
+def _starts_are_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Never persist the incarnation number."""
+    write = DiskPort.write_atomic
+
+    def write_atomic(self: DiskPort, path: str, data: bytes) -> None:
+        write(self, path, b"0" if path.endswith("incarnation") else data)
+
+    monkeypatch.setattr(DiskPort, "write_atomic", write_atomic)
+
+
+@pytest.mark.parametrize(("plant", "words"), [
+    (None, ""),
+    (_without_sync, "but its disk has term 0|its log ends at entry 0"),
+    (_persisted_before_fsync_returns, "it reported entry .* as persisted"),
+    (_nothing_waits, "but its disk has term"),
+    (_a_segment_without_its_folder, "but its disk has term 0|its log ends at entry 0"),
+    (_hard_states_stay_in_memory, "in term"),
+    (_the_log_goes_first, "it could not recover from a power cut: its log starts at entry"),
+    (_the_log_is_void_too_early, "it could not recover from a power cut: its log starts after entry"),
+    (_every_torn_record_is_damage, "it could not recover from a power cut during an fsync: "),
+    (_starts_are_not_counted, "it uses incarnation 1 after 0, and its disk has 0"),
+])  # fmt: skip
+def test_planted_durability_bug_is_detected(
+    plant: Callable[[pytest.MonkeyPatch], None] | None, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if plant is not None:
+        plant(monkeypatch)
+    sizes = {"wal_segment_bytes": 4096, "snapshot_count": 20, "snapshot_catchup_entries": 3}
+    faults = (Fault(500, "black-hole", 4000, ("n3",)), Fault(1000, "isolate-leader", 1500, ("leader",)))
+    result, _ = load.run(4, schedule=faults, sizes=sizes)
+    found = [problem for problem in result.problems if problem.startswith("durability violation")]
+    assert bool(found) == (plant is not None), result.problems
+    assert re.search(words, "".join(found)), found
+
+
+def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    def on_durable(self: CoreLoop, batch: WalBatch) -> None:  # runs in the persister's task
+        right(self, batch)
+        self._turn()
+
+    right = CoreLoop._on_durable
+    monkeypatch.setattr(CoreLoop, "_on_durable", on_durable)
+    result, _ = load.run(4, schedule=(), nodes=1, seconds=0.1)
+    assert "n1 stepped its Raft core from a second task" in str(result.problems)
+
+
+def test_a_blocking_disk_call_on_the_event_loop_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def inline(self: DiskPort, job: Callable[[], object]) -> object:
+        return job()
+
+    monkeypatch.setattr(DiskPort, "offload", inline)
+    result, _ = load.run(4, schedule=(), nodes=1, seconds=4.0, sizes={"wal_segment_bytes": 4096})
+    assert "n1 called open on the event loop" in str(result.problems)
+
+
+def test_single_member_skipping_fsync_is_detected() -> None:
+    with resolve_mutation("single-node-skips-fsync").apply():
+        result, _ = load.run(4, schedule=(), nodes=1, seconds=1.0)
+    assert "it reported entry" in result.problems[0]
+
+
+@pytest.mark.parametrize(("seed", "pause", "kills"), [(1, 100, (300, 600, 900)), (3, 30, (290, 387, 501))])
+def test_incarnation_reuse_after_kill_in_blocking_sync_is_allowed(
+    seed: int, pause: int, kills: tuple[int, ...]
+) -> None:
+    """A member killed before its incarnation number is durable has sent nothing, so it may reuse the
+    number.
+    """
+    falls = (Fault(at, "kill", pause, ("n1",)) for at in kills)
+    schedule = (Fault(100, "slow-disk", 1300, ("n1",), 70), *falls)
+    result, _ = load.run(seed, schedule=schedule, nodes=1, seconds=1.5)
+    assert result.problems == []
+
+
+def test_persisted_index_stays_durable_after_disk_error() -> None:
+    """The committer may still be running, and must not persist state that the log lacks."""
+    errors = 0
+    for seed in range(1, 41):
+        sim = SimWorld(seed)
+        cluster, host = Cluster(sim, 1), sim.host("n1")
+
+        async def write(_: World, cluster: Cluster = cluster) -> None:
+            async with cluster.client("c1") as client:
+                while True:
+                    await client.put(b"key", b"value")
+
+        async def body(sim: SimWorld = sim, cluster: Cluster = cluster) -> None:
+            cluster.start()
+            sim.start("c1", write)
+            await sim.sleep(0.2)
+            sim.host("n1").disk.error_rate = 0.05
+            while sim.running("n1"):
+                await sim.sleep(0.1)
+
+        sim.run(body)
+        errors += host.points.get("disk.error", 0)
+        state, disk = cluster.nodes["n1"].state, DurableMember(host.disk, "/data")
+        disk.look()
+        assert disk.holds(state.persisted_index, state.log.term_at(state.persisted_index)), str(disk)
+    assert errors

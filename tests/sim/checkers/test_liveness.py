@@ -1,0 +1,70 @@
+"""The liveness checker detects members that would wait forever."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from tercet.core import raft
+from tercet.core.raft import transfer
+from tercet.core.raft.state import Leadership, RaftState
+from tercet.sim.checkers.liveness import LivenessChecker
+from tercet.sim.faults.catalog import Fault
+
+from .. import load
+
+
+def waited(state: RaftState, *, heard: bool) -> str:
+    """Tick a member that never changes state, optionally with messages from node 2. Return the violation."""
+    patience = LivenessChecker()
+    patience("a", None, raft.NO_EFFECTS, state)
+    message = raft.Receive(raft.HeartbeatReply(sender=2, to=1, term=state.current_term))
+    for _ in range(10 * state.config.election_ticks):
+        patience("a", raft.Tick(), raft.NO_EFFECTS, state)
+        if heard:
+            patience("a", message, raft.NO_EFFECTS, state)
+    return patience.broken
+
+
+def test_stuck_follower_and_leader_without_quorum_are_reported() -> None:
+    state = raft.restart(raft.Config(node_id=1, voters=(1, 2, 3), election_ticks=3, seed=1), raft.HardState())
+    leader = replace(state, role=raft.Role.LEADER)
+    assert "received no message for 8 ticks and did not campaign" in waited(state, heard=False)
+    assert "had no quorum contact for 9 ticks" in waited(leader, heard=False)
+    assert waited(state, heard=True) == waited(leader, heard=True) == ""
+
+
+def test_new_member_gets_full_timeout_to_respond() -> None:
+    """A single voter adds a second one, and then needs it for a quorum."""
+
+    def leader(*voters: int) -> RaftState:
+        config = raft.Config(node_id=1, voters=voters, election_ticks=3, seed=1)
+        return replace(raft.restart(config, raft.HardState()), role=raft.Role.LEADER)
+
+    patience = LivenessChecker()
+    patience("a", None, raft.NO_EFFECTS, leader(1))
+    for _ in range(20):
+        patience("a", raft.Tick(), raft.NO_EFFECTS, leader(1))
+    for _ in range(9):
+        patience("a", raft.Tick(), raft.NO_EFFECTS, leader(1, 2))
+    assert not patience.broken
+    for _ in range(9):
+        patience("a", raft.Tick(), raft.NO_EFFECTS, leader(1, 2))
+    assert "had no quorum contact for 9 ticks" in patience.broken
+
+
+def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    def wait_on(state: RaftState, leadership: Leadership, duty: object) -> Leadership:
+        return replace(leadership, transfer_elapsed=leadership.transfer_elapsed + 1)
+
+    def problems() -> list[str]:
+        """Return the problems of transfers to two isolated members, one of which may be the leader."""
+        found: list[str] = []
+        for name in ("n2", "n3"):
+            schedule = (Fault(500, "isolate", 5000, (name,)), Fault(700, "move-leader", 0, (name,)))
+            found += load.run(1, schedule=schedule)[0].problems
+        return found
+
+    assert problems() == []
+    monkeypatch.setattr(transfer, "tick", wait_on)
+    assert "transfer has blocked proposals for 21 ticks" in problems()[0]

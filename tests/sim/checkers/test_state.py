@@ -1,0 +1,33 @@
+"""The state checker detects divergence that disappears before the end of the run."""
+
+from __future__ import annotations
+
+import pytest
+
+from tercet.net.node.apply import Applier
+
+from .. import load
+
+
+@pytest.mark.parametrize("planted", [False, True])
+def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    apply = Applier.apply_chunk
+    others: list[int] = []
+
+    def apply_and_stray(self: Applier) -> int:
+        """Give one member an extra lease between entries 60 and 150."""
+        count = apply(self)
+        lessor = self.machine.lessor
+        if self._member_id not in others:
+            others.append(self._member_id)
+        if self._member_id == others[0] and 60 <= self.applied_index < 150 and 5 not in lessor:
+            lessor.grant(5, 100)
+        elif self.applied_index >= 150 and 5 in lessor:
+            lessor.remove(5)
+        return count
+
+    if planted:
+        monkeypatch.setattr(Applier, "apply_chunk", apply_and_stray)
+    result, _ = load.run(1, schedule=())
+    assert bool(result.problems) == planted, result.problems
+    assert "state divergence: at entry" in "".join(result.problems) or not planted

@@ -1,0 +1,101 @@
+"""The fast scheduler runs tasks in the same order and with the same results as Trio."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+import trio
+
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.sim.engine import engine as engines
+from tercet.sim.engine import fast_scheduler
+from tercet.sim.engine.engine import SECOND, Engine
+
+
+async def _busy(engine: Engine, told: list[object]) -> None:
+    """Run tasks that return, fail, are canceled, use Trio deadlines and use ``run_sync_soon``."""
+
+    async def sleeps(number: int) -> None:
+        for turn in range(5):
+            await engine.sleep(0.001 * (number % 3 + 1))
+            told.append((engine.now, number, turn))
+        if number == 7:
+            raise LookupError(number)
+
+    async def asks(token: trio.lowlevel.TrioToken) -> None:
+        await engine.sleep(0.002)
+        token.run_sync_soon(told.append, "called")
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(asks, trio.lowlevel.current_trio_token())
+            for number in range(9):
+                nursery.start_soon(sleeps, number)
+            await engine.sleep(0.004)
+            with trio.move_on_after(0.5):
+                await trio.sleep_forever()
+    except* LookupError as group:
+        told.append([str(error) for error in group.exceptions])
+    with trio.move_on_after(0.5):
+        await trio.sleep_forever()
+    told.append(engine.now)
+
+
+def _told(seed: int) -> tuple[str, list[object]]:
+    engine, told = Engine(seed), []  # type: Engine, list[object]
+    engine.run(_busy, engine, told)
+    return engine.digest, told
+
+
+def test_fast_scheduler_matches_trio(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = Plan(seed=6, seconds=2.0)
+    quick = [_told(1), _told(2)], run_plan(plan)[0].digest
+    monkeypatch.setattr(engines, "turns_of_trio", lambda: None)
+    assert ([_told(1), _told(2)], run_plan(plan)[0].digest) == quick
+    assert quick[0][0] != quick[0][1]
+    assert ["7"] in quick[0][0][1]
+    assert "called" in quick[0][0][1]
+
+
+def test_fast_scheduler_runs_nearly_all_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Guards against a silent fallback to the slow path."""
+    taken = {"clock": 0, "trio": 0}
+    run, current_time = fast_scheduler.FastScheduler.run, Engine.current_time
+
+    def count_run(self: fast_scheduler.FastScheduler) -> bool:
+        taken["clock"] += 1
+        return run(self)
+
+    def count_trio(self: Engine) -> float:
+        taken["trio"] += sys._getframe(1).f_code.co_name == "unrolled_run"
+        return current_time(self)
+
+    monkeypatch.setattr(fast_scheduler.FastScheduler, "run", count_run)
+    monkeypatch.setattr(Engine, "current_time", count_trio)
+    run_plan(Plan(seed=6, seconds=2.0))
+    assert taken["clock"] > 100 * taken["trio"] > 0
+
+
+def test_fast_scheduler_is_disabled_if_trio_internals_differ(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Other:
+        pass
+
+    monkeypatch.setattr(fast_scheduler._trio_run.GLOBAL_RUN_CONTEXT, "runner", Other(), raising=False)
+    assert fast_scheduler.turns_of_trio() is None
+
+
+def test_awaiting_foreign_awaitable_raises_type_error() -> None:
+    engine = Engine(1)
+
+    class Stranger:
+        def __await__(self):  # type: ignore[no-untyped-def]
+            yield "a future"
+
+    async def main() -> None:
+        await engine.sleep(1)
+        await Stranger()
+
+    with pytest.raises(TypeError, match="a future"):
+        engine.run(main)
+    assert engine.now == SECOND

@@ -1,0 +1,52 @@
+"""Each fault has an observable effect on a full cluster, and the cluster recovers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tercet.sim.faults.catalog import KINDS, Fault
+
+from ..load import run
+
+#: By kind: the expected coverage mark, its minimum count, and any additional faults needed.
+EFFECTS: dict[str, tuple[str, int, tuple[Fault, ...]]] = {
+    "duplicate": ("wire.repeated", 1, ()),
+    "reorder": ("wire.delayed", 1, ()),
+    "corrupt": ("wire.damaged", 1, ()),
+    "no-appends": ("wire.withheld", 1, ()),
+    "no-responses": ("wire.withheld", 1, ()),
+    "no-heartbeats": ("wire.withheld", 1, ()),
+    "no-votes": ("wire.withheld", 1, (Fault(300, "kill", 900, ("n1",)), Fault(1500, "kill", 900, ("n3",)))),
+    "no-reads": ("wire.withheld", 1, ()),
+    "black-hole": ("snapshot installed", 1, ()),
+    "cut-snapshot": ("wire.cut-snapshot", 1, ()),
+    "fault-at-rare-point": ("fault-at-rare-point", 1, ()),
+    "stall-after-fsync": ("stalled", 10, ()),
+    "stall-after-apply": ("stalled", 10, ()),
+    "torn-write": ("disk.torn", 1, ()),
+    "disk-full": ("disk.full", 1, ()),
+    "disk-errors": ("disk.error", 1, ()),
+    "misread": ("disk.misread", 1, ()),
+    "wipe": ("disk.wiped", 1, ()),
+    "rot": ("disk.wiped", 1, ()),  # a member that detects corruption gets a new disk
+    "old-sector": ("disk.wiped", 1, ()),
+    "cut-tail": ("disk.wiped", 1, ()),
+    "forgetful-disk": ("disk.wiped", 1, ()),
+    "rolling-restart": ("start.counted", 6, ()),
+}
+
+
+@pytest.mark.parametrize("kind", EFFECTS)
+def test_fault_takes_effect_and_cluster_recovers(kind: str) -> None:
+    point, least, others = EFFECTS[kind]
+    row = KINDS[kind]
+    amount = row.amounts[1] and max(1, row.amounts[1] // 10)
+    fault = Fault(100, kind, 2900 if row.durations[1] else 0, ("n2",), amount)
+    short = {"snapshot_count": 10, "snapshot_catchup_entries": 3}
+    for seed in range(1, 11):  # the fault does not take effect in every run
+        result, _ = run(seed, seconds=3.0, schedule=(fault, *others), options=short)
+        assert result.problems == []
+        assert result.faults_fired[kind] == 1
+        if result.points.get(point, 0) >= least:
+            return
+    pytest.fail(f"no run hit the coverage mark {point!r}")

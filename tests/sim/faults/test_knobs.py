@@ -1,0 +1,78 @@
+"""Knobs: each one exists, is restored after a run, and does not affect correctness."""
+
+from __future__ import annotations
+
+import ast
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+import tercet
+from tercet.core.mvcc import incremental, pagination
+from tercet.core.raft.state import Config
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.net.config import MemberConfig
+from tercet.net.node.core_loop import Limits
+from tercet.net.server.limits import ServerLimits
+from tercet.sim.faults.knobs import KNOBS, LIMIT, draw_knobs, holders, in_force, member_options
+
+CONSTANTS = [name for name in KNOBS if "." in name and not name.startswith(LIMIT)]
+
+
+@cache
+def importers() -> dict[str, set[str]]:
+    """Return, for each dotted name, the modules that import it by name."""
+    root = Path(tercet.__file__).parent
+    found: dict[str, set[str]] = {}
+    for path in [*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")]:
+        parts = path.relative_to(root).with_suffix("").parts
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.ImportFrom) and node.module:
+                base = ".".join(parts[: -node.level]) + "." if node.level else ""
+                home = (base + node.module).removeprefix("tercet.")
+                for alias in node.names:
+                    found.setdefault(f"{home}.{alias.name}", set()).add("tercet." + ".".join(parts))
+    return found
+
+
+@pytest.mark.parametrize("name", CONSTANTS)
+def test_constant_is_patched_in_every_importing_module(name: str) -> None:
+    modules = holders(name)
+    assert {module.__name__ for module in modules[1:]} == importers().get(name, set())
+    usual = getattr(modules[0], name.rpartition(".")[2])
+    assert max(KNOBS[name]) < usual
+
+
+def test_config_knobs_are_fields_and_do_not_exceed_defaults() -> None:
+    for name in set(KNOBS) - set(CONSTANTS):
+        if name.startswith(LIMIT):
+            owners = (Config, Limits, ServerLimits, Http2Limits)
+            assert sum(name.removeprefix(LIMIT) in owner.__annotations__ for owner in owners) == 1, name
+        else:
+            assert max(KNOBS[name]) <= getattr(MemberConfig(), name)
+
+
+def test_knobs_are_restored_and_unknown_knobs_rejected() -> None:
+    with in_force({"core.mvcc.incremental.PAGE_KEYS": 3, "snapshot_count": 20}):
+        assert incremental.PAGE_KEYS == pagination.PAGE_KEYS == 3
+    assert incremental.PAGE_KEYS == pagination.PAGE_KEYS == 1000
+    with pytest.raises(ValueError, match="unknown knob 'PAGES'"), in_force({"PAGES": 3}):
+        pass
+    assert member_options({"snapshot_count": 20})["wal_segment_bytes"] == MemberConfig().wal_segment_bytes
+
+
+@pytest.mark.parametrize("end", [0, -1])
+def test_cluster_is_valid_with_all_knobs_set(end: int) -> None:
+    sizes = {name: small[end] for name, small in KNOBS.items()}
+    outcome, _ = run_plan(Plan(seed=2, seconds=4.0, profile="mix", pause_ms=60, sizes=sizes, faults="crash"))
+    assert outcome.verdict == "valid", outcome.reason
+    assert outcome.operations > 50
+
+
+def test_seeds_vary_in_number_of_knobs() -> None:
+    drawn = [draw_knobs(seed) for seed in range(200)]
+    assert drawn[7] == draw_knobs(7)
+    assert set().union(*drawn) == set(KNOBS)
+    assert min(map(len, drawn)) < 10 < 25 < max(map(len, drawn))

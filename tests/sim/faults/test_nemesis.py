@@ -1,0 +1,351 @@
+"""Every fault kind can be generated, serialized, injected and healed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import msgspec
+import pytest
+import trio
+
+from tercet.net.world import World
+from tercet.sim.engine.engine import SECOND
+from tercet.sim.faults.catalog import (
+    KINDS,
+    LEADER,
+    Fault,
+    Schedule,
+    describe_schedule,
+    draw_schedule,
+    kinds_named,
+)
+from tercet.sim.faults.injectors import ARMED, BREAKERS
+from tercet.sim.faults.nemesis import Nemesis
+from tercet.sim.faults.operator import OPERATIONS
+from tercet.sim.testbed.scheduler_hook import HostScheduler
+from tercet.sim.world.message_proxy import Proxy
+from tercet.sim.world.world import SimWorld
+
+NODES = ("n1", "n2", "n3")
+
+
+async def busy(world: World) -> None:
+    """Write, sync and hit a failpoint in a loop."""
+    world.disk.make_dirs("/d")
+    file = world.disk.open("/d/f", create=True)
+    while True:
+        file.write_at(0, b"x")
+        world.probe.point("written")
+        await file.sync()
+        await world.clock.sleep(0.05)
+
+
+class Clerk:
+    """A fake operator that only counts active jobs."""
+
+    def __init__(self) -> None:
+        self.jobs = 0
+
+    def __call__(self, fault: Fault, targets: tuple[str, ...]) -> Callable[[], None]:
+        self.jobs += 1
+
+        def mend() -> None:
+            self.jobs -= 1
+
+        return mend
+
+
+@dataclass
+class Snapshot:
+    """The fields that faults may change."""
+
+    values: dict[str, object]
+
+    @classmethod
+    def of(cls, sim: SimWorld) -> Snapshot:
+        values: dict[str, object] = {"clients": sim.clients_retry}
+        for link in sim.network.links(NODES, NODES):
+            values[f"{link.source.name}>{link.target.name}"] = (
+                link.cut, link.clogged, link.loss, link.extra_latency, link.bytes_per_second, link.split_rate,
+                isinstance(link.proxy, Proxy) and not link.proxy.calm,
+            )  # fmt: skip
+        for name in NODES:
+            host = sim.host(name)
+            offset = round(host.clock.wall_ns() - sim.engine.now, -9)
+            values[name] = (
+                host.up, host.paused, host.step_ns, host.refuses,
+                host.incarnations, sim.running(name), host.clock.rate_ppm,
+                offset, host.disk.slow_factor, host.disk.capacity, host.disk.error_rate, host.disk.lying,
+                tuple(host.stalls.items()),
+            )  # fmt: skip
+        return cls(values)
+
+
+def play(schedule: Schedule, until: float, *, heal: bool = False) -> tuple[Nemesis, Snapshot, Snapshot]:
+    """Run a schedule. Return the nemesis and snapshots of the world after 0.5 s and at the end."""
+    sim = SimWorld(5, NODES, gate=HostScheduler())
+
+    async def main() -> tuple[Nemesis, Snapshot, Snapshot]:
+        connections = []
+        for name in NODES:
+            sim.start(name, busy)
+        listener = await sim.world_for("n2").net.listen("n2", 80)
+        connections.append(await sim.world_for("n1").net.connect("n2", 80))
+        connections.append(await listener.accept())
+        chaos = Nemesis(sim, NODES, lambda: "n1", Clerk())
+        await sim.sleep(0.1)
+        chaos.play(schedule)
+        await sim.sleep(0.5)
+        middle = Snapshot.of(sim)
+        await sim.sleep(until)
+        if heal:
+            chaos.heal()
+        return chaos, middle, Snapshot.of(sim)
+
+    return sim.run(main)
+
+
+def calm() -> Snapshot:
+    return play((), 3.0)[2]
+
+
+def a_fault(kind: str) -> Fault:
+    row = KINDS[kind]
+    targets = {"pair": ("n1", "n2"), "all": ()}.get(row.targets, ("n1",))
+    if kind == "isolate-leader":
+        targets = (LEADER,)
+    return Fault(at=100, kind=kind, duration=1500 if row.durations[1] else 0, targets=targets,
+                 amount=max(row.amounts[1] // 2, row.amounts[0], 2) if row.unit else 0)  # fmt: skip
+
+
+def test_injectors_match_catalog() -> None:
+    assert set(BREAKERS) == set(KINDS)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_every_kind_fires_and_changes_the_world(kind: str) -> None:
+    fault = a_fault(kind)
+    if kind == "crash-at-network":
+        fault = msgspec.structs.replace(fault, kind="crash-at-disk", amount=3)
+    elif kind in ARMED:
+        fault = msgspec.structs.replace(fault, amount=3)
+    chaos, middle, _ = play((fault,), 3.0)
+    assert chaos.fired == {fault.kind: 1}
+    assert [band.kind for band in chaos.bands] == [fault.kind]
+    if kind not in ("reset", "half-open", "clock-strobe", *OPERATIONS):
+        assert middle != calm()
+
+
+@pytest.mark.parametrize("kind", [name for name in KINDS if name not in ("clock-leap",)])
+def test_every_fault_is_healed(kind: str) -> None:
+    chaos, _, after = play((a_fault(kind),), 3.0)
+    expected = calm()
+    for name in NODES:  # a restart may increase the incarnation number
+        row = list(after.values[name])  # type: ignore[call-overload]
+        row[4] = expected.values[name][4]  # type: ignore[index]
+        after.values[name] = tuple(row)
+    assert after == expected
+    assert all(band.end is not None for band in chaos.bands if not band.kind.startswith("crash"))
+
+
+def test_heal_ends_active_faults_and_restarts_hosts() -> None:
+    schedule = (
+        Fault(50, "partition", 60_000, ("n1",)),
+        Fault(100, "power-cut", 60_000, ("n2",)),
+        Fault(150, "pause", 60_000, ("n3",)),
+        Fault(9_000, "kill", 1_000, ("n3",)),
+    )
+    chaos, middle, after = play(schedule, 1.0, heal=True)
+    assert middle.values["n2"] != after.values["n2"]
+    assert after.values["n1>n2"] == calm().values["n1>n2"]
+    assert chaos.fired == {"partition": 1, "pause": 1, "power-cut": 1}
+
+
+def test_overlapping_partitions_heal_independently() -> None:
+    schedule = (Fault(0, "isolate", 2_000, ("n1",)), Fault(100, "isolate", 500, ("n1",)))
+    _, middle, after = play(schedule, 0.2)
+    assert middle.values["n1>n2"][0] == 2  # type: ignore[index]
+    assert after.values["n1>n2"][0] == 1  # type: ignore[index]
+
+
+def test_leader_fault_does_not_fire_without_a_leader() -> None:
+    sim = SimWorld(0, NODES)
+
+    async def main() -> dict[str, int]:
+        chaos = Nemesis(sim, NODES, lambda: None)
+        chaos.play((Fault(0, "isolate-leader", 100, (LEADER,)),))
+        await sim.sleep(1)
+        return chaos.fired
+
+    assert sim.run(main) == {}
+
+
+@pytest.mark.parametrize("size", [3, 5, 7])
+def test_ring_gives_each_node_a_different_majority(size: int) -> None:
+    names = tuple(f"n{number}" for number in range(size))
+    sim = SimWorld(0, names)
+
+    async def main() -> list[frozenset[str]]:
+        chaos = Nemesis(sim, names, lambda: None)
+        chaos.play((Fault(0, "ring", 1000, ()),))
+        await sim.sleep(0.5)
+        return [
+            frozenset(a for a in names if a == b or not sim.network.links([a], [b])[0].cut) for b in names
+        ]
+
+    heard = sim.run(main)
+    assert len(set(heard)) == size
+    assert {len(one) for one in heard} == {size // 2 + 1}
+
+
+def test_schedule_is_deterministic_and_round_trips_through_json() -> None:
+    schedule = draw_schedule(4, NODES, 15.0)
+    assert schedule == draw_schedule(4, NODES, 15.0)
+    assert schedule != draw_schedule(5, NODES, 15.0)
+    assert msgspec.json.decode(msgspec.json.encode(schedule), type=Schedule) == schedule
+    assert len(describe_schedule(schedule)) == len(schedule)
+
+
+def test_armed_fault_is_described_with_its_ordinal() -> None:
+    (line,) = describe_schedule((Fault(185, "crash-in-sync", 200, (LEADER,), 2),))
+    assert line.strip() == "0.185 s  crash-in-sync no. 2 on leader for 0.200 s"
+
+
+def test_generator_covers_exactly_the_non_destructive_kinds() -> None:
+    faults = [fault for seed in range(400) for fault in draw_schedule(seed, NODES, 15.0)]
+    drawn = {fault.kind.partition(":")[0] for fault in faults}
+    assert drawn == {name for name, kind in KINDS.items() if not kind.destructive and not kind.testbed}
+
+
+def test_every_seed_disables_some_families() -> None:
+    families = {kind.family for kind in KINDS.values() if not kind.destructive}
+    for seed in range(50):
+        schedule = draw_schedule(seed, NODES, 60.0)
+        assert {KINDS[fault.kind].family for fault in schedule} < families
+
+
+def test_generated_faults_stay_within_amount_and_time_bounds() -> None:
+    for seed in range(200):
+        for fault in draw_schedule(seed, NODES, 15.0):
+            low, high = KINDS[fault.kind].amounts
+            assert low <= fault.amount <= high
+            assert fault.at >= 0 and fault.at + fault.duration <= 15_000
+
+
+def test_kinds_are_selected_by_name_family_or_code() -> None:
+    assert kinds_named("none") == ()
+    assert "lying-disk" not in kinds_named("all")
+    assert kinds_named("crash") == tuple(name for name, kind in KINDS.items() if kind.family == "crash")
+    assert kinds_named("M1") == kinds_named("M2") == ("grow",)
+    assert kinds_named("N7, pause") == ("one-way", "deaf", "mute", "pause", "slow-cpu")
+    with pytest.raises(ValueError, match="unknown fault 'rain'"):
+        kinds_named("rain")
+
+
+def test_clock_strobe_oscillates_and_restores_the_clock() -> None:
+    sim = SimWorld(0, NODES)
+
+    async def main() -> tuple[set[int], int]:
+        chaos = Nemesis(sim, NODES, lambda: None)
+        clock = sim.host("n1").clock
+        right = clock.wall_ns() - sim.engine.now
+        chaos.play((Fault(0, "clock-strobe", 1000, ("n1",), 700),))
+        seen = set()
+        for _ in range(50):
+            await sim.sleep(0.013)
+            seen.add(clock.wall_ns() - sim.engine.now - right)
+        await sim.sleep(2)
+        return seen, clock.wall_ns() - sim.engine.now - right
+
+    assert sim.run(main) == ({0, 7 * SECOND // 10}, 0)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["loss", "bandwidth", "tcp-split", "slow-cpu", "slow-disk", "clock-rate", "disk-full", "disk-errors",
+     "lying-disk"],
+)  # fmt: skip
+def test_healing_one_overlapping_fault_leaves_the_other_active(kind: str) -> None:
+    targets = () if KINDS[kind].targets == "all" else ("n1",)
+    one, other = Fault(0, kind, 300, targets, 5), Fault(100, kind, 10_000, targets, 9)
+    both = play((one, other), 0.1)[2]
+    alone = play((msgspec.structs.replace(other, at=0),), 0.1)[2]
+    index = {"loss": 2, "bandwidth": 4, "tcp-split": 5}.get(kind)
+    if index is not None:
+        assert both.values["n1>n2"][index] == alone.values["n1>n2"][index] != 0  # type: ignore[index]
+    else:
+        at = {
+            "slow-cpu": 2, "clock-rate": 6, "slow-disk": 8, "disk-full": 9, "disk-errors": 10,
+            "lying-disk": 11,
+        }  # fmt: skip
+        assert both.values["n1"][at[kind]] == alone.values["n1"][at[kind]]  # type: ignore[index]
+        assert both.values["n1"][at[kind]] != calm().values["n1"][at[kind]]  # type: ignore[index]
+    healed = play((one, other), 0.1, heal=True)[2]
+    assert healed.values["n1>n2"] == calm().values["n1>n2"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "point"), [("stall-after-fsync", "wal.append.after"), ("stall-after-apply", "loop.applied")]
+)
+def test_stall_is_bounded_for_program_that_never_waits(kind: str, point: str) -> None:
+    """The program hits the failpoint hundreds of times in one instant, during which no fault can end."""
+    sim = SimWorld(0, NODES)
+    ended: list[float] = []
+
+    async def catch_up(world: World) -> None:
+        await world.clock.sleep(0.1)
+        for _ in range(400):
+            world.probe.point(point)
+            await trio.lowlevel.checkpoint()
+        await world.clock.sleep(0.1)
+        ended.append(sim.now)
+
+    async def main() -> None:
+        sim.start("n1", catch_up)
+        Nemesis(sim, NODES, lambda: None).play((Fault(0, kind, 500, ("n1",), 400),))
+        await sim.sleep(5)
+
+    sim.run(main)
+    assert ended, "the program stalled long after the fault ended"
+    assert ended[0] > 0.59, "the program never stalled"
+
+
+def told(schedule: Schedule) -> tuple[Nemesis, list[tuple[str, str]]]:
+    """Run a schedule for 5 s. Return the nemesis and its notifications."""
+    sim = SimWorld(5, NODES)
+    heard: list[tuple[str, str]] = []
+
+    async def main() -> Nemesis:
+        for name in NODES:
+            sim.start(name, busy)
+        chaos = Nemesis(sim, NODES, lambda: None)
+        chaos.on_change = lambda what, text: heard.append((what, text))
+        chaos.play(schedule)
+        await sim.sleep(5)
+        chaos.heal()
+        return chaos
+
+    return sim.run(main), heard
+
+
+def test_armed_crash_interval_lasts_from_crash_to_restart() -> None:
+    chaos, heard = told((Fault(100, "crash-at-point", 1500, ("n1",), 3),))
+    (band,) = chaos.bands
+    assert band.end == 1.6 and 0.1 < band.begin < 1.6
+    assert heard == [("fault", "crash-at-point n1"), ("heal", "crash-at-point n1")]
+
+
+def test_armed_crash_that_never_fires_is_not_reported() -> None:
+    chaos, heard = told((Fault(100, "crash-at-point", 1500, ("n1",), 100_000),))
+    assert (chaos.bands, chaos.fired, heard) == ([], {}, [])
+
+
+def test_crashes_armed_for_different_operations_are_independent() -> None:
+    schedule = (
+        Fault(0, "crash-at-point", 1000, ("n1",), 5),
+        Fault(10, "crash-at-network", 4000, ("n1",), 400),
+    )
+    chaos, _ = told(schedule)
+    assert chaos.fired == {"crash-at-point": 1}
+    assert [band.end for band in chaos.bands] == [1.0]

@@ -1,0 +1,77 @@
+"""Operator jobs take effect during a run and leave the cluster healthy."""
+
+from __future__ import annotations
+
+import pytest
+
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.operator import OPERATIONS
+from tercet.sim.run import Result
+
+from ..load import run
+from .test_effects import EFFECTS
+
+A_WHILE = 2500
+
+
+def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, size: int = 3) -> Result:
+    duration = A_WHILE if kind in ("compact", "grow", "auth") else 0
+    fault = Fault(1000, kind, duration, () if kind in ("grow", "auth") else targets, amount)
+    result, _ = run(3, nodes=size, schedule=(fault,))
+    assert result.problems == []
+    assert result.faults_fired == {kind: 1}
+    return result
+
+
+@pytest.mark.parametrize("kind", sorted(set(OPERATIONS) - set(EFFECTS)))
+def test_every_job_finishes_and_leaves_a_healthy_cluster(kind: str) -> None:
+    run_with(kind)
+
+
+def test_compaction_repeats_while_fault_is_active() -> None:
+    compactions = run_with("compact", amount=1).compactions
+    assert len(compactions) > 5
+    assert [revision for _, revision in compactions] == sorted(revision for _, revision in compactions)
+
+
+def test_move_leader_causes_an_election() -> None:
+    assert (
+        len(run_with("move-leader", targets=("n2",)).offices)
+        + len(run_with("move-leader", targets=("n3",)).offices)
+        >= 3
+    )
+
+
+@pytest.mark.parametrize("amount", [0, 1])
+def test_grow_adds_and_removes_a_voter_or_learner(amount: int) -> None:
+    assert run_with("grow", amount=amount).problems == []
+
+
+def test_replaced_member_does_not_return() -> None:
+    faults = (Fault(500, "replace", 0, ("n1",)), Fault(4000, "kill", 500, ("n1",)))
+    result, load = run(4, schedule=faults)
+    assert result.problems == []
+    assert load.answered > 50
+
+
+def test_replace_skips_single_member_cluster() -> None:
+    result, _ = run(4, nodes=1, schedule=(Fault(500, "replace", 0, ("n1",)),), seconds=2.0)
+    assert (result.problems, result.faults_fired) == ([], {})
+
+
+def test_wiped_member_restarts_after_power_cut() -> None:
+    faults = (Fault(100, "wipe", 0, ("n2",)), Fault(4000, "power-cut-all", 1000))
+    result, _ = run(3, schedule=faults)
+    assert result.problems == []
+
+
+def test_job_on_removed_member_does_not_fire() -> None:
+    faults = (Fault(500, "replace", 0, ("n1",)), Fault(4500, "defragment", 0, ("n1",)))
+    result, _ = run(4, schedule=faults)
+    assert result.faults_fired == {"replace": 1}
+
+
+def test_memory_and_disk_converge_after_compaction_and_kill() -> None:
+    result, _ = run(5, schedule=(Fault(500, "compact", 3000, ("n1",), 0), Fault(2000, "kill", 500, ("n3",))))
+    assert result.problems == []
+    assert result.points["keeper.commit.after"] > 10

@@ -1,0 +1,64 @@
+"""The random search finds, shrinks and replays each planted bug, and passes the unmodified core."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import pytest
+
+from tercet.core.raft import election
+from tercet.jepsen_like.mutations import MUTATIONS
+from tercet.jepsen_like.mutations.model_search import SHORT, Row, as_table, hunt
+from tercet.jepsen_like.mutations.mutation import replaced
+from tercet.jepsen_like.mutations.raft_logs import HARMLESS
+from tercet.sim.model.random.search import explore
+
+#: First seeds for bugs that need rare schedules, to keep the test fast. A change to the core may move the
+#: failing seeds; ``tercet campaign zoo --starts 5`` also tries other starting points.
+NEAR: Final[Mapping[str, int]] = {
+    "commit-old-term": 1000,
+    "campaign-with-unapplied-conf": 500,
+    "outgoing-voter-no-campaign": 550,
+    "ack-from-old-session": 6100,
+    "heartbeat-commit-unchecked": 60,
+    "leader-lease-too-long": 650,
+    "overlapping-snapshots": 820,
+}
+
+
+@pytest.mark.parametrize("name", [name for name, bug in MUTATIONS.items() if bug.world == "both"])
+def test_a_planted_bug_is_found_shrunk_and_replayed(name: str) -> None:
+    (row,) = hunt([MUTATIONS[name]], first_seed=NEAR.get(name, 0), cpu_seconds=300.0)
+    assert row.found, row
+    assert row.replayed and row.shipped_valid, row
+    assert row.shrunk_to <= SHORT, row
+
+
+def test_ack_before_fsync_is_found_without_strict_check() -> None:
+    """The bug's consequences are enough to find it, without checking acknowledgments against the disk."""
+    (row,) = hunt([MUTATIONS["ack-before-fsync"]], strict=False, cpu_seconds=60.0)
+    assert row.found and row.rule != "promise before disk"
+
+
+def test_harmless_mutation_is_not_reported() -> None:
+    with HARMLESS.apply():
+        assert explore(schedules=200).failure is None
+
+
+def test_mutation_is_reverted_after_an_error() -> None:
+    before = election.may_vote
+    with pytest.raises(RuntimeError), MUTATIONS["double-vote"].apply():
+        assert election.may_vote is not before
+        raise RuntimeError
+    assert election.may_vote is before
+
+
+def test_replacing_missing_attribute_raises() -> None:
+    with pytest.raises(AttributeError), replaced(election, "no_such_part", len):
+        pass
+
+
+def test_table_marks_bugs_not_found() -> None:
+    row = Row("B0", "nowhere", False, 3, 1.0, "", 0, 0, False, True)
+    assert "NOT FOUND" in as_table([row])

@@ -1,0 +1,383 @@
+"""Random search: runs are deterministic, and failures shrink and replay."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections import Counter
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from tercet.core.raft import (
+    NO_EFFECTS,
+    AppendReply,
+    AppendRequest,
+    Change,
+    ChangeKind,
+    Effects,
+    Entry,
+    Event,
+    HardState,
+    HeartbeatReply,
+    HeartbeatRequest,
+    Message,
+    RaftState,
+    Receive,
+    SnapshotInstalled,
+    SnapshotMeta,
+    TimeoutNow,
+    follower,
+)
+from tercet.core.raft.quorum import configuration_of
+from tercet.core.raft.state import EffectsBuilder
+from tercet.core.trace import Note, read_trace, verify
+from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
+from tercet.jepsen_like.mutations.mutation import rerouted
+from tercet.sim.model.commands import explore_command, schedule_from_text, schedule_to_text
+from tercet.sim.model.random.configurations import quorums_meet
+from tercet.sim.model.random.disk import Disk
+from tercet.sim.model.random.parallel import explore_in_processes
+from tercet.sim.model.random.schedule import (
+    Action,
+    ActionKind,
+    Schedule,
+    Settings,
+    describe,
+    pack_changes,
+    unpack_changes,
+)
+from tercet.sim.model.random.search import explore, replay, run_seed
+from tercet.sim.model.random.shrink import shrink
+from tercet.sim.model.random.tracing import trace_schedule
+
+from .regression_schedules import FOUND
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5])
+def test_core_is_valid_under_random_schedules(nodes: int) -> None:
+    found = explore(first_seed=40_000, schedules=60, nodes=nodes, seconds=5.0)
+    assert found.failure is None, found.failure
+    assert found.schedules == 60
+
+
+def test_replay_has_same_digest_as_original_run() -> None:
+    for seed in range(40):
+        outcome = run_seed(seed)
+        again = replay(outcome.schedule)
+        assert (again.digest, again.steps) == (outcome.digest, outcome.steps)
+
+
+def test_digest_is_independent_of_process_and_hash_seed() -> None:
+    program = (
+        "from tercet.sim.model.random.search import explore\n"
+        "print(explore(first_seed=7, schedules=5, seconds=3.0).digest)"
+    )
+    seen = [
+        subprocess.run(
+            [sys.executable, "-c", program],
+            env={**os.environ, "PYTHONHASHSEED": seed},
+            capture_output=True,
+            check=True,
+            text=True,
+        ).stdout.strip()
+        for seed in ("3", "4")
+    ]
+    assert seen == [explore(first_seed=7, schedules=5, seconds=3.0).digest] * 2
+
+
+def test_different_seeds_have_different_digests() -> None:
+    assert len({run_seed(seed, seconds=2.0).digest for seed in range(20)}) == 20
+
+
+def test_run_without_actions_elects_and_commits() -> None:
+    outcome = replay(Schedule(Settings(seed=1), ()))
+    assert outcome.valid
+    assert outcome.virtual_us < 12_000_000
+
+
+def test_random_schedules_cover_every_action_kind() -> None:
+    seen = {deviation.act for seed in range(120) for deviation in run_seed(seed).schedule.deviations}
+    assert seen == set(ActionKind)
+
+
+def test_every_action_kind_has_a_description() -> None:
+    for act in ActionKind:
+        amount = pack_changes((Change(ChangeKind.ADD_LEARNER, 4),)) if act == ActionKind.CHANGE else 3000
+        assert str(act.value) not in ("", describe(Action(act, 1, 2, amount, 1)))
+
+
+def test_schedule_round_trips_through_text() -> None:
+    schedule = run_seed(3, seconds=2.0).schedule
+    assert schedule_from_text(schedule_to_text(schedule)) == schedule
+
+
+@pytest.mark.parametrize("text", ["", "%%%", "AAAA", "a"])
+def test_invalid_schedule_text_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="not a schedule"):
+        schedule_from_text(text)
+
+
+def test_core_survives_torn_write_between_commit_hint_and_entries() -> None:
+    """Regression test (old seed 1921): half of a write survived, with a commit hint for the other half."""
+    acts = (
+        Action(ActionKind.PROPOSE, 1218513, 2),
+        Action(ActionKind.CRASH_WRITE, 1283729, 1, 800000, 1),
+        Action(ActionKind.PROPOSE, 1281729, 2),
+        Action(ActionKind.PROPOSE, 1284665, 2),
+        Action(ActionKind.PROPOSE, 1618217, 2),
+        Action(ActionKind.HURRY, 1660647, 3, 20),
+        Action(ActionKind.PROPOSE, 1706433, 2),
+        Action(ActionKind.PROPOSE, 1734515, 2),
+        Action(ActionKind.PARTITION, 1890923, 36, 2928000),
+        Action(ActionKind.PROPOSE, 2210087, 2),
+        Action(ActionKind.PROPOSE, 2269119, 2),
+        Action(ActionKind.PROPOSE, 2307229, 2),
+        Action(ActionKind.CRASH, 2798189, 4, 200000, 1),
+        Action(ActionKind.CRASH_WRITE, 4952000, 2, 800000, 2),
+    )
+    settings = Settings(seed=1921, election_ticks=3, write_us=16_000, max_append_entries=1)
+    assert replay(Schedule(settings, acts)).rule == ""
+
+
+def test_single_voter_sends_nothing_before_its_term_is_durable() -> None:
+    """Regression test (seed 202300): it crashed before persisting its term, leaving a learner ahead
+    forever.
+    """
+    leave, demote = 0, pack_changes((Change(ChangeKind.ADD_LEARNER, 1),))
+    acts = (
+        Action(ActionKind.CRASH_WRITE, 510409, 1, 2000, 3),
+        Action(ActionKind.CHANGE, 2016833, 2, demote, 2),
+        Action(ActionKind.CRASH, 2200125, 2, 20000, 3),
+        Action(ActionKind.HURRY, 4545161, 1, 20, 5),
+        Action(ActionKind.CHANGE, 5054201, 1, leave),
+        Action(ActionKind.CRASH_WRITE, 5058201, 2, 800000, 5),
+        Action(ActionKind.CRASH_WRITE, 7828000, 2, 800000, 0),
+    )
+    settings = Settings(seed=202300, check_quorum=False, latency_us=4000, voters=2)
+    assert replay(Schedule(settings, acts)).rule == ""
+
+
+@pytest.mark.parametrize("seed", FOUND)
+def test_regression_schedule_is_valid(seed: int) -> None:
+    schedule = schedule_from_text(FOUND[seed])
+    assert schedule.settings.seed == seed
+    assert replay(schedule).rule == ""
+
+
+def test_disk_crash_drops_queued_writes_and_keeps_completed_ones() -> None:
+    disk = Disk()
+    disk.add(Effects(hard_state=HardState(1, 2, 0), entries=(Entry(1, 1), Entry(1, 2))))
+    assert disk.begin(1)
+    disk.complete()
+    disk.add(Effects(hard_state=HardState(2, 0, 0), entries=(Entry(2, 2), Entry(2, 3))))
+    assert disk.begin(2)
+    disk.add(Effects(entries=(Entry(2, 4),)))
+    disk.crash(2)
+    assert disk.hard_state == HardState(2, 0, 0)
+    assert disk.entries == [Entry(1, 1), Entry(2, 2)]
+    assert not disk.begin(2)
+
+
+def test_configuration_changes_round_trip_through_packing() -> None:
+    kinds = (ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)
+    changes = tuple([Change(kind, node) for kind, node in zip(kinds, (9, 1, 4), strict=True)])
+    assert unpack_changes(pack_changes(changes)) == changes
+    assert unpack_changes(pack_changes(())) == ()
+
+
+def test_snapshot_replaces_log_when_its_write_completes() -> None:
+    disk = Disk()
+    meta = SnapshotMeta(7, 2, (1, 2, 3))
+    disk.add(Effects(hard_state=HardState(2, 0, 0), entries=(Entry(1, 1),)))
+    disk.begin(2)
+    disk.complete()
+    disk.add(Effects(install=meta))
+    disk.begin(2)
+    assert (disk.last_index, disk.snapshot) == (1, None)
+    disk.complete()
+    assert (disk.last_index, disk.term_at(7), disk.snapshot) == (7, 2, meta)
+    disk.add(Effects(entries=(Entry(2, 8), Entry(2, 9))))
+    disk.begin(2)
+    disk.complete()
+    disk.save(SnapshotMeta(9, 2, (1, 2, 3)), 8)
+    assert (disk.base_index, disk.last_index, disk.term_at(8), disk.term_at(9)) == (8, 9, 2, 2)
+
+
+class Unexplained:
+    """Collects messages that a node ignored without reporting a rejection rule."""
+
+    def __init__(self) -> None:
+        self.states: dict[int, RaftState] = {}
+        self.received = 0
+        self.unexplained: list[Message] = []
+
+    def step(self, now_us: int, event: Event | None, effects: Effects, state: RaftState) -> None:
+        before = self.states.get(state.config.node_id)
+        self.states[state.config.node_id] = state
+        if before is None or not isinstance(event, Receive):
+            return
+        self.received += 1
+        if effects == NO_EFFECTS and timeless(before) == timeless(state):
+            if not says_nothing_new(event.message, before):
+                self.unexplained.append(event.message)
+
+    def note(self, now_us: int, deviation: Action) -> None:
+        pass
+
+
+def timeless(state: RaftState) -> RaftState:
+    return replace(state, election_elapsed=0, lease_guard=0)
+
+
+def says_nothing_new(message: Message, state: RaftState) -> bool:
+    """Return whether the message is redundant, so that there is nothing to reject."""
+    match message:
+        case HeartbeatRequest():
+            return message.quiet and message.leader_commit <= state.commit_index
+        case AppendReply():
+            leadership = state.leadership
+            held = {peer.node_id: peer.match_index for peer in leadership.progress} if leadership else {}
+            return message.success and message.match_index == held[message.sender]
+        case HeartbeatReply():
+            leadership = state.leadership
+            assert leadership is not None
+            return not leadership.reads or message.context == leadership.read_round
+    return False
+
+
+def test_every_ignored_message_reports_a_rejection_rule() -> None:
+    seen = Unexplained()
+    for seed in range(120):
+        seen.states.clear()
+        assert run_seed(seed, recorder=seen).valid
+    assert seen.received > 50_000
+    assert seen.unexplained == []
+
+
+class Seen:
+    """Counts the features that runs exercise."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+
+    def step(self, now_us: int, event: Event | None, effects: Effects, state: RaftState) -> None:
+        self.counts["installed"] += isinstance(event, SnapshotInstalled)
+        self.counts["joint"] += effects.configuration is not None and bool(effects.configuration.outgoing)
+        self.counts["changed"] += effects.configuration is not None
+        self.counts["handed over"] += isinstance(event, Receive) and isinstance(event.message, TimeoutNow)
+        self.counts["leased"] += state.config.read_only_lease and bool(effects.reads)
+
+    def note(self, now_us: int, deviation: Action) -> None:
+        self.counts["wiped"] += deviation.act == ActionKind.WIPE
+
+
+def test_random_schedules_cover_membership_snapshots_transfers_and_leases() -> None:
+    seen = Seen()
+    for seed in range(80):
+        assert run_seed(seed, recorder=seen).valid
+    assert all(
+        seen.counts[what] for what in ("installed", "joint", "changed", "handed over", "leased", "wiped")
+    ), seen.counts
+
+
+def test_shrink_rejects_a_valid_run() -> None:
+    with pytest.raises(ValueError, match="need a reproducible failure"):
+        shrink(run_seed(0, seconds=1.0))
+
+
+def test_shrunk_schedule_is_minimal() -> None:
+    with MUTATIONS["commit-beyond-append"].apply():
+        failure = explore(schedules=50).failure
+        assert failure is not None
+        short = shrink(failure).schedule
+        assert len(short.deviations) < len(failure.schedule.deviations) // 2
+        for position in range(len(short.deviations)):
+            rest = short.deviations[:position] + short.deviations[position + 1 :]
+            assert replay(Schedule(short.settings, rest)).rule != failure.rule
+
+
+def plant(name: str) -> AbstractContextManager[None]:
+    return resolve_mutation(name).apply() if name else nullcontext()
+
+
+def test_command_finds_bug_and_prints_replay_command() -> None:
+    command = explore_command(plant)
+    result = CliRunner().invoke(command, ["--mutation", "double-vote", "--seed", "0", "--json"])
+    assert result.exit_code == 1
+    row = json.loads(result.stdout)
+    assert row["verdict"] == "invalid" and row["violation"].startswith("election safety")
+    words = row["replay"].split()
+    again = CliRunner().invoke(command, [*words[3:], "--json"])
+    assert again.exit_code == 1
+    assert json.loads(again.stdout)["violation"] == row["violation"]
+    shipped = CliRunner().invoke(command, [*words[5:], "--json"])
+    assert shipped.exit_code == 0
+
+
+def test_command_reports_valid_without_mutation() -> None:
+    result = CliRunner().invoke(explore_command(plant), ["--random", "--seed", "9", "--schedules", "10"])
+    assert result.exit_code == 0
+    assert "valid" in result.stdout
+
+
+def test_trace_verifies_unless_recorded_with_a_bug(tmp_path: Path) -> None:
+    schedule = run_seed(12, seconds=2.0).schedule
+    outcome, data = trace_schedule(schedule, "why")
+    trace = read_trace(data)
+    assert outcome.valid and not trace.truncated
+    assert verify(trace.records).verdict == "valid"
+    assert any(isinstance(record, Note) and record.kind == "client" for record in trace.records)
+    path = tmp_path / "b8.trace"
+    arguments = ["--mutation", "commit-beyond-append", "--seed", "0", "--json", "--trace", str(path)]
+    assert CliRunner().invoke(explore_command(plant), arguments).exit_code == 1
+    assert verify(read_trace(path.read_bytes()).records).verdict == "invalid"
+
+
+@pytest.mark.parametrize("arguments", [["--mutation", "B99"], ["--replay", "nonsense"], ["--nodes", "0"]])
+def test_command_exits_with_2_on_invalid_arguments(arguments: list[str]) -> None:
+    assert CliRunner().invoke(explore_command(plant), arguments).exit_code == 2
+
+
+def test_result_is_independent_of_process_count() -> None:
+    alone = explore(first_seed=31, schedules=130, seconds=1.0)
+    for jobs in (1, 2):
+        found = explore_in_processes(jobs, first_seed=31, schedules=130, seconds=1.0)
+        assert (found.schedules, found.steps, found.digest) == (130, alone.steps, alone.digest)
+
+
+def test_acknowledging_overwritten_entries_before_fsync_is_detected() -> None:
+    """A log of sufficient length may still contain the old entries, which are not the acknowledged ones."""
+    careful = follower.on_append_request
+
+    def hasty(state: RaftState, request: AppendRequest, duty: EffectsBuilder) -> RaftState:
+        after = careful(state, request, duty)
+        if duty.entries and duty.entries[0].index <= state.log.last_index:
+            duty.send += duty.send_after_persist
+            duty.send_after_persist = ()
+        return after
+
+    with rerouted(sys.modules["tercet.core.raft.step"]._MESSAGES, AppendRequest, hasty):
+        failure = explore(schedules=400).failure
+    assert failure is not None and failure.rule == "promise before disk"
+
+
+def test_parallel_search_reports_same_first_failure() -> None:
+    with resolve_mutation("vote-ignores-last-term").apply():
+        alone = explore(first_seed=5, schedules=300).failure
+        found = explore_in_processes(2, first_seed=5, schedules=300).failure
+    assert alone is not None and found is not None
+    assert (found.seed, found.digest) == (alone.seed, alone.digest)
+
+
+def test_quorum_intersection_of_consecutive_configurations() -> None:
+    old = configuration_of((1, 2, 3))
+    assert quorums_meet(old, configuration_of((1, 2, 3, 4)))
+    assert quorums_meet(old, configuration_of((3, 4, 5), (1, 2, 3)))
+    assert not quorums_meet(old, configuration_of((1, 4, 5)))
+    assert not quorums_meet(configuration_of((1, 2)), configuration_of((3, 4)))

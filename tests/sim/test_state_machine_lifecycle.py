@@ -1,0 +1,139 @@
+"""User state machines across member kills, rolling upgrades and membership changes."""
+
+from __future__ import annotations
+
+import pytest
+
+import tercet
+from tercet.core.errors import CannotApply
+from tercet.core.statemachine.definition import definition_of
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.sim.checkers.convergence import ConvergenceChecker
+from tercet.sim.cluster import Cluster
+from tercet.sim.faults.operator import ask
+from tercet.sim.world.world import SimWorld
+
+#: Compact the log early, so that a new member needs a snapshot.
+SHORT_LOG = {"snapshot_count": 20, "snapshot_catchup_entries": 3}
+
+
+class Till(tercet.StateMachine):
+    """Sales in coins."""
+
+    total: int = 0
+    sales: dict[str, int]
+
+    @tercet.command
+    def sell(self, what: str, price: int) -> int:
+        """Record a sale and return the total."""
+        self.total += price
+        self.sales[what] = self.sales.get(what, 0) + price
+        return self.total
+
+
+class TillInCents(Till, name="till", version=2):
+    """Sales in cents, from version 2 on."""
+
+    def upgrade(self, version: int) -> None:
+        """Convert coins to cents."""
+        self.total *= 100
+        self.sales = {what: 100 * price for what, price in self.sales.items()}
+
+    @tercet.query
+    def best(self) -> str:
+        """Return the best-selling item."""
+        return max(self.sales, key=lambda what: self.sales[what])
+
+
+def start(cluster: Cluster, name: str, *machines: type[tercet.StateMachine]) -> None:
+    """Restart a killed member with different state machines."""
+    cluster.options_of[name] = {"machines": tuple(map(definition_of, machines))}
+    cluster.start_one(name)
+
+
+async def agree(sim: SimWorld, cluster: Cluster) -> None:
+    """Wait until all members have converged, in memory and on disk."""
+    agreement = ConvergenceChecker(cluster)
+    while agreement.problem():
+        await sim.sleep(0.1)
+
+
+def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
+    sim = SimWorld(7)
+    cluster = Cluster(sim, 3, options={"machines": (definition_of(Till),), **SHORT_LOG})
+
+    async def main() -> None:
+        cluster.start()
+        sim.adopt("app")
+        async with tercet.connect(*cluster.endpoints) as db:
+            for number in range(1, 31):
+                assert await db.call(Till.sell, f"tea {number % 3}", 1) == number
+            for name in cluster.names:
+                sim.kill(name)
+                with pytest.raises(tercet.Rejected, match=r"'best'|n\d does not have it"):
+                    await db.call(TillInCents.best)
+                start(cluster, name, TillInCents)
+                assert await db.call("till.sell", "tea 0", 1) < 40, "the upgrade must wait for all members"
+            assert await db.call(TillInCents.best) == "tea 0"
+            assert await db.call("till.sell", "tea 1", 50) == 3350
+            request = rpc.MemberAddRequest(peerURLs=["http://n4:2380"])
+            await ask(db._client, "Cluster/MemberAdd", request)
+            cluster.options_of["n4"] = {"machines": (definition_of(TillInCents),)}
+            cluster.join("n4", cluster.names)
+            assert await db.call("till.sell", "tea 1", 50) == 3400
+            await agree(sim, cluster)
+
+    sim.run(main)
+    assert sim.failures == []
+    rows = [node.machine.custom.rows() for node in cluster.nodes.values()]
+    assert len(rows) == 4 and rows.count(rows[0]) == 4
+
+
+def test_member_without_state_machine_stops_at_next_call() -> None:
+    sim = SimWorld(8)
+    cluster = Cluster(sim, 3, options={"machines": (definition_of(Till),)})
+
+    async def main() -> None:
+        cluster.start()
+        sim.adopt("app")
+        async with tercet.connect(*cluster.endpoints) as db:
+            await db.call(Till.sell, "tea", 1)
+            sim.kill("n3")
+            await db.call(Till.sell, "tea", 1)
+            start(cluster, "n3")
+            while not sim.failures:
+                await sim.sleep(0.1)
+            assert await db.call(Till.sell, "tea", 1) == 3, "the other members must continue"
+
+    sim.run(main)
+    ((_, name, error),) = sim.failures
+    assert name == "n3" and isinstance(error, CannotApply)
+    assert "this member does not have it: start it with --machine FILE.py:CLASS" in str(error)
+
+
+def test_member_stops_if_code_changed_without_version_bump() -> None:
+    class Dearer(Till, name="till"):
+        @tercet.command
+        def sell(self, what: str, price: int) -> int:
+            return super().sell(what, price + 1)
+
+    sim = SimWorld(9)
+    cluster = Cluster(sim, 3, options={"machines": (definition_of(Till),)})
+
+    async def main() -> None:
+        cluster.start()
+        sim.adopt("app")
+        async with tercet.connect(*cluster.endpoints) as db:
+            await db.call(Till.sell, "tea", 1)
+            sim.kill("n3")
+            start(cluster, "n3", Dearer)
+            while not sim.failures:
+                await sim.sleep(0.1)
+            assert await db.call(Till.sell, "tea", 1) == 2, "the other members must continue"
+            start(cluster, "n3", Till)
+            await agree(sim, cluster)
+
+    sim.run(main)
+    ((_, name, error),) = sim.failures
+    assert name == "n3" and isinstance(error, CannotApply)
+    assert "Dearer.sell has changed and Dearer is still version 1" in str(error)

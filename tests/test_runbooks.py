@@ -1,0 +1,127 @@
+"""Run every command in ``docs/runbooks.md``, in order and in one shell, and check its output.
+
+In expected output, ``...`` matches anything and whitespace is normalized. ``exit status N`` gives the
+expected exit status; the default is 0.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from .e2e.processes import PATIENT
+
+RECIPES = (Path(__file__).parent.parent / "docs" / "runbooks.md").read_text()
+END = "\x01end of a command\x01"
+#: Timeout per command, in seconds. A command that waits for a dead member would otherwise hang.
+MOST = 600.0
+#: Use a private network namespace if the host allows it, because the documented ports may be in use.
+APART = ("unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
+
+
+@dataclass
+class Command:
+    """A command, possibly of several lines, and its expected output."""
+
+    text: str
+    shown: list[str] = field(default_factory=list)
+
+    @property
+    def status(self) -> int:
+        return next((int(line.split()[-1]) for line in self.shown if line.startswith("exit status ")), 0)
+
+
+def sections() -> dict[str, list[Command]]:
+    """Return the commands by heading. Commands before the first heading have the key ``""``."""
+    found: dict[str, list[Command]] = {}
+    for part in re.split(r"^## ", f"\n{RECIPES}", flags=re.MULTILINE):
+        commands: list[Command] = []
+        for block in re.findall(r"^```console\n(.*?)^```", part, re.DOTALL | re.MULTILINE):
+            for line in block.splitlines():
+                if line.startswith("$ "):
+                    commands.append(Command(line[2:]))
+                elif line.startswith("> "):
+                    commands[-1].text += f"\n{line[2:]}"
+                else:
+                    commands[-1].shown.append(line)
+        found[part.partition("\n")[0] if found else ""] = commands
+    return found
+
+
+class Shell:
+    """One bash process that runs all commands. Its children are killed with it."""
+
+    def __init__(self, folder: Path) -> None:
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        clean = {name: value for name, value in os.environ.items() if not name.startswith("ETCD")}
+        apart = APART if subprocess.run([*APART, "true"], capture_output=True).returncode == 0 else ()
+        self.process = subprocess.Popen(
+            [*apart, "bash"], cwd=folder, env={**clean, **PATIENT, "PATH": path}, text=True,
+            start_new_session=True,
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+
+    def run(self, text: str) -> tuple[int, list[str]]:
+        """Run a command; return its exit status and output lines."""
+        assert self.process.stdin is not None and self.process.stdout is not None
+        self.process.stdin.write(f"{text}\nprintf '\\n%s %s\\n' '{END}' $?\n")
+        self.process.stdin.flush()
+        lines: list[str] = []
+        late = threading.Timer(MOST, self.kill)
+        late.start()
+        try:
+            for line in self.process.stdout:
+                if line.startswith(END):
+                    return int(line.split()[-1]), lines
+                lines.append(" ".join(line.split()))
+        finally:
+            late.cancel()
+        raise AssertionError(f"the shell exited or timed out:\n{lines}")
+
+    def kill(self) -> None:
+        """Kill the shell and its process group."""
+        os.killpg(self.process.pid, signal.SIGKILL)
+
+
+@pytest.fixture(scope="module")
+def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
+    made = Shell(tmp_path_factory.mktemp("recipes"))
+    yield made
+    made.kill()
+    made.process.communicate()
+
+
+def promised(line: str) -> str:
+    """Convert a line of expected output to a regular expression."""
+    return ".*".join(re.escape(" ".join(part.split())) for part in line.split("..."))
+
+
+def test_at_least_ten_runbooks_follow_the_standard_structure() -> None:
+    recipes = re.split(r"^## ", RECIPES, flags=re.MULTILINE)[1:]
+    assert len(recipes) >= 10
+    for recipe in recipes:
+        labels = ("**Situation.**", "**Procedure.**", "**Result.**", "**Troubleshooting.**")
+        places = [recipe.find(label) for label in labels]
+        assert -1 < places[0] < places[1] < places[2] < places[3], recipe.partition("\n")[0]
+
+
+@pytest.mark.needs("etcd", "etcdctl", "curl")
+@pytest.mark.parametrize("heading", sections())
+def test_runbook_commands_produce_the_shown_output(heading: str, shell: Shell) -> None:
+    for command in sections()[heading]:
+        status, lines = shell.run(command.text)
+        said = "\n".join(lines)
+        assert status == command.status, f"{command.text}\nexited with status {status}:\n{said}"
+        for line in command.shown:
+            if not line.startswith("exit status "):
+                found = [one for one in lines if re.search(promised(line), one)]
+                assert found, f"{command.text}\ndid not print {line!r}; output:\n{said}"
